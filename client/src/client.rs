@@ -36,6 +36,7 @@ use crate::snapshot::HandleState;
 use crate::snapshot_cache::SnapshotCache;
 use crate::status::NodeReport;
 use crate::topology::Topology;
+use crate::trash::UsedJunctions;
 use crate::volume::Volume;
 
 /// Interval between scans for files that are due for a background flush.
@@ -63,6 +64,7 @@ pub(crate) struct Shared {
     pub(crate) snapshot_cache: SnapshotCache,
     pub(crate) locks: Locks,
     pub(crate) cluster_clock: ClusterClock,
+    pub(crate) used_junctions: UsedJunctions,
     /// How many times changes acknowledged under a write lease were lost.
     pub(crate) losses: AtomicU64,
     pub(crate) cache: ReadCache,
@@ -117,6 +119,7 @@ impl Client {
                 snapshot_cache: SnapshotCache::default(),
                 locks: Locks::default(),
                 cluster_clock: ClusterClock::default(),
+                used_junctions: UsedJunctions::default(),
                 losses: AtomicU64::new(0),
                 cache: ReadCache::new(options.read_cache_bytes),
                 budget: Budget::default(),
@@ -254,7 +257,7 @@ impl Client {
             && let Some((root, entry)) = detached
             && !matches!(refusal, Refusal::NoVolume { .. } | Refusal::Unknown { .. })
         {
-            root.create_junction(&Cred::root(), Ino::ROOT, entry, slot).await?;
+            reattach(&root, entry, &volume, refusal).await?;
         }
         let reply = deleted?;
 
@@ -337,8 +340,9 @@ impl Client {
         let Some(node) = self.shared.topology.node(node) else {
             return Err(Error::Refused(Refusal::Invalid { why: format!("the cluster has no node {node}") }));
         };
-        let call = self.shared.plain_call(self.shared.options.attempt);
-        Ok(self.shared.servers.node_status(&node.addr, call).await?)
+        let shared = &self.shared;
+        let ask = || shared.servers.node_status(&node.addr, shared.plain_call(shared.options.attempt));
+        Ok(shared.with_reload(ask).await?)
     }
 
     /// Makes all of this client's writes and other changes durable, in every volume.
@@ -426,7 +430,7 @@ impl Shared {
             self.open()?;
             let mut last = Refusal::Unknown { why: "no node address is known".into() };
             for addr in self.topology.addrs(&self.options.addrs) {
-                match ask(addr, self.plain_call(retry.wait())).await {
+                match self.with_reload(|| ask(addr.clone(), self.plain_call(retry.wait()))).await {
                     Ok(answer) => return Ok(answer),
                     Err(
                         refusal @ (Refusal::NotLeader { .. }
@@ -442,6 +446,23 @@ impl Shared {
             retry.pause(&*self.parts.dice, Duration::ZERO, &last.to_string()).await?;
         }
     }
+}
+
+/// Restores the junction `/NAME` after a refused deletion. If a writer has created that path meanwhile, the volume is
+/// attached beside it, and the error says where.
+async fn reattach(root: &Volume, entry: Name, volume: &Volume, refusal: &Refusal) -> Result<()> {
+    let slot = SlotRef { space: volume.info.space, slot: volume.info.slot };
+    match root.create_junction(&Cred::root(), Ino::ROOT, entry, slot).await {
+        Err(Error::Refused(Refusal::Exists { .. })) => {}
+        attached => return attached.map(drop),
+    }
+
+    let name = &volume.info.name;
+    let beside = format!("{name}.{}", volume.id());
+    root.create_junction(&Cred::root(), Ino::ROOT, Name::parse(beside.as_bytes().to_vec())?, slot).await?;
+
+    let why = format!("{refusal}; another client has created /{name} meanwhile, so the volume is now at /{beside}");
+    Err(Error::Local { what: "the volume was not deleted", why })
 }
 
 /// Background maintenance: flushes files that are due, writes everything back before the credential expires, expires

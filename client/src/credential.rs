@@ -5,18 +5,23 @@ use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use weft_core::site::trust::expires_soon;
-use weft_proto::trust::{Credential, CredentialError, Name, SecureDial, Trust, UserName};
+use weft_proto::trust::{Credential, CredentialError, ExpectedPeer, Name, SecureDial, Trust, UserName};
 
-use crate::env::{ClientEnv, Clock, SystemClock, VerifyError};
+use crate::env::{ClientEnv, Clock, Dial, Link, SystemClock, VerifyError};
 use crate::expiry::{MARGIN_S, REJECTED_POLL_INTERVAL};
 
 /// Interval between checks of the file.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a call waits for a check of the file, whose disk may hang.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most calls that share one check.
+const MAX_WAITERS: usize = 256;
 /// Interval between expiry warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(86_400);
 const DAY_S: i64 = 86_400;
@@ -27,7 +32,8 @@ pub type LoadCredential = fn(&Path) -> Result<Credential, CredentialError>;
 impl ClientEnv {
     /// Like [`ClientEnv::with_credential`], for a credential that was read from `file`. When the file is replaced by
     /// another credential of the same user, the client switches to it. Must be called in a tokio runtime: a task polls
-    /// the file every two seconds for as long as the result is in use.
+    /// the file every two seconds for as long as the result is in use, and checks it at once if the cluster rejects
+    /// the credential.
     ///
     /// # Errors
     /// The credential is invalid or has expired.
@@ -45,18 +51,64 @@ impl ClientEnv {
         load: LoadCredential,
     ) -> Result<ClientEnv, VerifyError> {
         let (parts, dial, trust) = ClientEnv::secure(credential)?;
-        tokio::spawn(watch_file(Arc::downgrade(&dial), trust, credential.clone(), file.to_path_buf(), load));
-        Ok(parts)
+        let (watcher, requests) = mpsc::channel(MAX_WAITERS);
+        tokio::spawn(watch_file(requests, trust, credential.clone(), file.to_path_buf(), load));
+        Ok(ClientEnv { dial: Arc::new(ReloadingDial { dial, watcher }), ..parts })
     }
 }
 
-async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, file: PathBuf, load: LoadCredential) {
+/// A request to check the file. It is dropped after a check that began later.
+type ReloadRequest = oneshot::Sender<()>;
+
+/// Dials with the credential that [`watch_file`] keeps current.
+struct ReloadingDial {
+    dial: Arc<SecureDial>,
+    watcher: mpsc::Sender<ReloadRequest>,
+}
+
+#[async_trait::async_trait]
+impl Dial for ReloadingDial {
+    async fn dial(&self, addr: &str) -> io::Result<Link> {
+        self.dial.dial(addr).await
+    }
+
+    async fn dial_to(&self, addr: &str, expected: ExpectedPeer) -> io::Result<Link> {
+        self.dial.dial_to(addr, expected).await
+    }
+
+    fn shown(&self) -> Option<Arc<Name>> {
+        self.dial.shown()
+    }
+
+    fn shown_until(&self) -> Option<i64> {
+        self.dial.shown_until()
+    }
+
+    async fn reload(&self) {
+        let (request, checked) = oneshot::channel();
+        let reloaded = async {
+            if self.watcher.send(request).await.is_ok() {
+                let _ = checked.await;
+            }
+        };
+        let _ = tokio::time::timeout(RELOAD_TIMEOUT, reloaded).await;
+    }
+}
+
+async fn watch_file(
+    mut requests: mpsc::Receiver<ReloadRequest>,
+    trust: Trust,
+    mut held: Credential,
+    file: PathBuf,
+    load: LoadCredential,
+) {
     let mut seen = None;
     let mut rejected = None;
     let mut last_warning = None::<Instant>;
     let is_signed_in = is_from_sign_in(&held);
     let mut sign_in_warned = None;
-    while used.strong_count() > 0 {
+    let mut waiters = Vec::new();
+    while !requests.is_closed() {
         let now = SystemClock.now().secs;
         if is_signed_in {
             let due = sign_in_warning(held.until - now);
@@ -94,10 +146,12 @@ async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, 
             // The file may be in the middle of being replaced.
             Err(error) => tracing::debug!(file = %file.display(), %error, "cannot check the credential file"),
         }
+        waiters.clear();
 
-        // Calls fail from the expiry until the new credential is found.
+        // Changes that wait for a new credential make no request, so only polling resumes them.
         let is_ending = held.until - now <= MARGIN_S;
-        tokio::time::sleep(if is_ending { REJECTED_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+        let interval = if is_ending { REJECTED_POLL_INTERVAL } else { POLL_INTERVAL };
+        let _ = tokio::time::timeout(interval, requests.recv_many(&mut waiters, MAX_WAITERS)).await;
     }
 }
 

@@ -6,6 +6,7 @@
 //!   before it is durable.
 //! - A change that was acknowledged earlier, as before a suspend, is kept for a new credential of the same user. If it
 //!   cannot be stored then, it is logged as lost and the next sync fails.
+//! - No call fails for its credential before the client has looked for a new one.
 //! - Clocks only decide when to stop writing back. Only the cluster decides that a credential has ended.
 
 use std::sync::Weak;
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use weft_core::refusal::Refusal;
 use weft_core::time::{MAX_SKEW_S, Timestamp};
 
 use crate::client::{Client, Shared};
@@ -105,6 +107,46 @@ impl Shared {
             Some(rejection) if rejection.until == self.parts.dial.shown_until() => Err(rejection.error.clone()),
             _ => Ok(()),
         }
+    }
+
+    /// [`Shared::check_credential`] for a call that would fail with the result: it looks for a new credential first.
+    pub(crate) async fn require_credential(&self, session: &Session) -> Result<()> {
+        self.reload_if_rejected(session).await;
+        self.check_credential(session)
+    }
+
+    pub(crate) async fn reload_if_rejected(&self, session: &Session) {
+        if self.awaits_credential(session) {
+            self.parts.dial.reload().await;
+        }
+    }
+
+    /// Sends an idempotent request, and repeats it if it was refused for a credential that has been replaced.
+    pub(crate) async fn with_reload<T, F>(&self, send: impl Fn() -> F) -> Result<T, Refusal>
+    where
+        F: Future<Output = Result<T, Refusal>>,
+    {
+        loop {
+            let until = self.parts.dial.shown_until();
+            let refusal = match send().await {
+                Ok(answer) => return Ok(answer),
+                Err(refusal) => refusal,
+            };
+            if !self.reload_after(&refusal, until).await {
+                return Err(refusal);
+            }
+        }
+    }
+
+    /// Looks for a new credential if `refusal` asks for one. Returns whether the refused one, which expires at `until`,
+    /// has been replaced.
+    pub(crate) async fn reload_after(&self, refusal: &Refusal, until: Option<i64>) -> bool {
+        if !refusal.reason().needs_new_credential() {
+            return false;
+        }
+
+        self.parts.dial.reload().await;
+        self.parts.dial.shown_until() != until
     }
 
     /// Whether the session's requests are known to fail until the credential is replaced.

@@ -98,6 +98,7 @@ impl Shared {
                 continue;
             };
 
+            let until = self.parts.dial.shown_until();
             let refusal = match tokio::time::timeout(retry.wait() + TIMEOUT_SLACK, attempt(addr, retry.wait())).await {
                 Ok(Ok(answer)) => {
                     self.topology.set_leader(group, node);
@@ -129,6 +130,8 @@ impl Shared {
                         .await
                         .map_err(|error| Failed { error, ambiguous })?;
                 }
+                // A node cuts off the requests in flight when their credential expires.
+                Next::Refused if self.reload_after(&refusal, until).await => ambiguous = true,
                 Next::Refused => return Err(Failed { error: Error::Refused(refusal), ambiguous }),
             }
             last = refusal.to_string();

@@ -23,6 +23,7 @@
 //! | `File::parent` | The directory whose lease covers the file |
 //! | `File::cached_attr`, `File::versions` | Cached attributes and content versions, without a request |
 //! | `File::append_part` | Appends a write that the kernel has split, atomically |
+//! | `File::write_pages` | Buffers the pages that the kernel writes back for a shared mapping |
 //! | `File::clear_suid_on_commit` | Clears set-user-ID and set-group-ID for an unprivileged writer |
 //! | `File::holds_locks`, `File::was_locked` | Local lock state, without a request |
 //! | `File::release` | The final flush of a handle, which cannot return an error |
@@ -168,6 +169,17 @@ impl File {
         self.append_with(data, more).await
     }
 
+    /// Like [`File::write_at`], for the dirty pages of a shared mapping, which the kernel sends only once. They are
+    /// buffered even after an earlier failure, or while the client waits for a new credential.
+    ///
+    /// # Errors
+    /// EIO if the pages are lost, as when the buffer is full and cannot be uploaded. The file's writable handles then
+    /// fail until they are closed, and so does the next [`Volume::sync`].
+    pub async fn write_pages(&self, offset: u64, data: Bytes) -> Result<()> {
+        self.writable()?;
+        self.state().write_pages(self.cred(), offset, data).await
+    }
+
     /// Makes the next commit clear the set-user-ID and set-group-ID bits. Call it before writing for a caller that
     /// lacks the privilege to keep them.
     pub fn clear_suid_on_commit(&self) {
@@ -200,6 +212,9 @@ impl File {
         let _uploading = self.shared().begin_upload(volume, ino, 0);
         if let Err(error) = state.settle().await {
             tracing::warn!(%volume, %ino, %error, "flush on release failed");
+            if error.reason().needs_new_credential() {
+                state.keep_pages().await;
+            }
         }
     }
 

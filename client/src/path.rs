@@ -131,10 +131,11 @@ impl Client {
                     continue;
                 }
 
-                let found = match here.volume.lookup(cred, here.found.ino, name).await? {
+                let found = match here.volume.lookup(cred, here.found.ino, name.clone()).await? {
                     Found::Inode(found) => found,
                     Found::Junction(_) if junctions == Junctions::Refuse => return Err(Refusal::CrossVolume.into()),
                     Found::Junction(slot) => {
+                        here.volume.note_junction(here.found.ino, name, slot);
                         trail.push(self.cross_junction(cred, slot).await?);
                         continue;
                     }

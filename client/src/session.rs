@@ -267,7 +267,7 @@ impl Shared {
 
             let mut last = Refusal::Unknown { why: "no node address is known".into() };
             for addr in self.topology.addrs(&self.options.addrs) {
-                match self.servers.client_id(&addr, self.plain_call(retry.wait())).await {
+                match self.with_reload(|| self.servers.client_id(&addr, self.plain_call(retry.wait()))).await {
                     Ok(id) => return Ok(id),
                     Err(refusal @ (Refusal::WrongVersion { .. } | Refusal::NotTrusted { .. })) => {
                         return Err(Error::Refused(refusal));
@@ -309,6 +309,7 @@ impl Shared {
         F: FnMut(String, Duration) -> Fut,
         Fut: Future<Output = Result<T, Refusal>>,
     {
+        self.reload_if_rejected(session).await;
         let until = self.parts.dial.shown_until();
         let result = self.at_leader(session.group, retry, attempt).await;
 

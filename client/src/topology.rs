@@ -164,7 +164,7 @@ impl Shared {
             for addr in self.topology.addrs(&self.options.addrs) {
                 let have = self.topology.map().version;
                 let asked = Instant::now();
-                match self.servers.map(&addr, self.plain_call(self.options.attempt), have).await {
+                match self.with_reload(|| self.servers.map(&addr, self.plain_call(self.options.attempt), have)).await {
                     Ok(map) => {
                         if let Some(map) = map {
                             self.topology.offer(map);

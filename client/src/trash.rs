@@ -1,9 +1,12 @@
 //! Deleted volumes that the cluster keeps for a while, and bringing them back.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use weft_core::entry::Cred;
-use weft_core::ids::VolumeId;
+use weft_core::ids::{Ino, VolumeId};
+use weft_core::name::Name;
 use weft_core::namespace::inode::SlotRef;
 use weft_core::namespace::query::Found;
 use weft_core::refusal::Refusal;
@@ -129,5 +132,49 @@ impl Client {
             Some(DeletedVolume { volume, until: deleted.until, had_junction: deleted.had_junction })
         });
         Ok(Trash { retention: Duration::from_secs(reply.retention_s.into()), volumes: volumes.collect() })
+    }
+}
+
+/// The junctions in `/` that this client's paths have crossed, and that it has not removed itself. Deleting a volume
+/// removes its junction only there; any other stays, and refuses writes.
+#[derive(Default)]
+pub(crate) struct UsedJunctions(Mutex<BTreeMap<Name, SlotRef>>);
+
+impl Volume {
+    pub(crate) fn note_junction(&self, dir: Ino, name: Name, slot: SlotRef) {
+        if let Some(used) = self.used_junctions(dir) {
+            used.0.lock().insert(name, slot);
+        }
+    }
+
+    pub(crate) fn forget_junction(&self, dir: Ino, name: &Name) {
+        if let Some(used) = self.used_junctions(dir) {
+            used.0.lock().remove(name);
+        }
+    }
+
+    /// Fails if a missing entry has led this client to a volume that can still come back. A directory in its place
+    /// would take the client's files outside the volume's policies and quota, and block the junction.
+    pub(crate) async fn check_no_former_junction(&self, dir: Ino, name: &Name) -> Result<()> {
+        let slot = self.used_junctions(dir).and_then(|used| used.0.lock().get(name).copied());
+        let Some(slot) = slot else { return Ok(()) };
+
+        // A live volume counts too, because a deletion removes the junction first.
+        let map = self.client.refresh_map().await?;
+        let mut volumes = map.volumes.iter().filter(|volume| volume.is_live() || volume.is_retained());
+        let Some(volume) = volumes.find(|volume| volume.space == slot.space && volume.slot == slot.slot) else {
+            return Ok(());
+        };
+
+        let what = format!(
+            "{}, which was at this path, is deleted or detached: run `weft volume undelete`, or `weft mkdir` the path",
+            volume.name
+        );
+        Err(Refusal::NoVolume { what }.into())
+    }
+
+    fn used_junctions(&self, dir: Ino) -> Option<&UsedJunctions> {
+        let is_top = dir == Ino::ROOT && self.is_live() && self.info().name == site::ROOT_VOLUME;
+        is_top.then_some(&self.client.shared.used_junctions)
     }
 }

@@ -315,6 +315,7 @@ impl Volume {
 
     /// Removes a junction, but not its volume. Superuser only.
     pub async fn remove_junction(&self, cred: &Cred, parent: Ino, name: Name) -> Result<()> {
+        self.forget_junction(parent, &name);
         self.apply(cred, Op::RemoveJunction { parent, name }).await.map(drop)
     }
 

@@ -61,6 +61,12 @@ pub trait Handler: Send + Sync + 'static {
     fn handle_killing_suid(&self, request: Request) {
         self.handle(request);
     }
+
+    /// Handles a `Write` by which the kernel writes back dirty pages of a shared mapping. No system call waits for its
+    /// result, and the kernel does not repeat it.
+    fn handle_write_back(&self, request: Request) {
+        self.handle(request);
+    }
 }
 
 /// Invalidates the kernel's caches. A call may block while the inode's pages are being read or written, or its entries

@@ -23,6 +23,8 @@ pub(crate) struct SignIn {
 #[derive(Clone, Copy, Default)]
 struct Terms {
     until_s: i64,
+    /// The expiry of a credential that the client has not read yet.
+    unread_until_s: Option<i64>,
     suspended_s: i64,
     is_revoked: bool,
 }
@@ -41,6 +43,12 @@ impl SignIn {
     pub(crate) fn renew(&self, lifetime_s: i64) {
         let until_s = self.cluster_time().secs + lifetime_s;
         self.terms.lock().until_s = until_s;
+    }
+
+    /// Like `renew`, but the client gets the credential only when it looks for one.
+    pub(crate) fn replace_file(&self, lifetime_s: i64) {
+        let until_s = self.cluster_time().secs + lifetime_s;
+        self.terms.lock().unread_until_s = Some(until_s);
     }
 
     /// Advances the wall clocks, and not the monotonic one.
@@ -83,5 +91,10 @@ impl Dial for SignIn {
 
     fn shown_until(&self) -> Option<i64> {
         Some(self.terms.lock().until_s)
+    }
+
+    async fn reload(&self) {
+        let mut terms = self.terms.lock();
+        terms.until_s = terms.unread_until_s.take().unwrap_or(terms.until_s);
     }
 }

@@ -74,7 +74,7 @@ impl FileState {
                     if !error.reason().needs_new_credential() {
                         state.stop_keeping();
                     } else if let Some(uploading) = closed.take() {
-                        state.keep(uploading);
+                        state.keep(Some(uploading));
                     }
                     state.change(|inner| inner.fail(error));
                 }
@@ -292,7 +292,7 @@ impl FileState {
             run_to_completion(async move {
                 let _alone = state.commit.lock().await;
                 state.session.check()?;
-                state.shared.check_credential(&state.session)?;
+                state.shared.require_credential(&state.session).await?;
 
                 let (cut, losses) = state.change(|inner| (inner.dirty.cut(size), inner.errors.losses));
                 // If the truncation fails, restore the buffered data beyond `size`.

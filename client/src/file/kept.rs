@@ -2,7 +2,7 @@
 //!
 //! Under a write lease, a file's upload goes on after its close has returned. If the cluster rejects the credential
 //! meanwhile, the data stays in the write buffer. It is committed under the next credential, unless another client has
-//! written to the file by then.
+//! written to the file by then. The same holds for the [pages of a mapping](super::mapped).
 
 use std::sync::Arc;
 
@@ -16,15 +16,15 @@ use crate::lease::Uploading;
 
 /// Marks a write buffer as kept. It is dropped once the data is committed, truncated or lost.
 pub(super) struct Kept {
-    /// Renames and the release of the lease go on waiting for the file.
-    _uploading: Uploading,
+    /// Under a write lease, renames and the release of the lease go on waiting for the file.
+    _uploading: Option<Uploading>,
     /// The file's `sole_writer_since` when the upload failed.
     sole_writer_since: u64,
 }
 
 impl FileState {
     /// Keeps the write buffer after a rejected upload. The caller must hold the commit lock.
-    pub(super) fn keep(self: &Arc<Self>, uploading: Uploading) {
+    pub(super) fn keep(self: &Arc<Self>, uploading: Option<Uploading>) {
         if self.is_kept() {
             return;
         }

@@ -12,6 +12,7 @@ mod dirty;
 mod flush;
 mod kept;
 mod map;
+mod mapped;
 mod plan;
 mod read;
 mod seek;
@@ -64,6 +65,8 @@ struct Handle {
     write: bool,
     reader: Mutex<Reader>,
     reported: Mutex<Reported>,
+    /// The file's count of lost pages when it was opened.
+    page_losses: u64,
 }
 
 /// The background error counts already reported through this handle.
@@ -203,6 +206,7 @@ impl File {
             let errors = &state.lock().errors;
             Reported { failures: errors.failures, losses: errors.losses }
         };
+        let page_losses = state.lock().errors.page_losses;
         File {
             handle: Arc::new(Handle {
                 // An open file stays in its volume.
@@ -213,6 +217,7 @@ impl File {
                 write,
                 reader: Mutex::default(),
                 reported: Mutex::new(reported),
+                page_losses,
             }),
         }
     }
@@ -245,6 +250,7 @@ impl File {
         if !self.handle.read {
             return Err(Error::BadHandle { what: "reading" });
         }
+        self.check_pages()?;
         self.handle.state.read(&self.handle.cred, &self.handle.reader, offset, len as u64).await
     }
 
@@ -350,6 +356,7 @@ impl File {
             }
             inner.errors.clone()
         };
+        let pages = self.check_pages();
 
         let mut reported = self.handle.reported.lock();
         let lost = errors.losses > reported.losses;
@@ -357,7 +364,7 @@ impl File {
         match (result, errors.last) {
             (Err(error), _) => Err(error),
             (Ok(()), Some(error)) if lost => Err(error),
-            (Ok(()), _) => Ok(()),
+            (Ok(()), _) => pages,
         }
     }
 
@@ -493,6 +500,8 @@ impl File {
 
     /// Returns any background failure not yet reported through this handle.
     fn report_failures(&self) -> Result<()> {
+        self.check_pages()?;
+
         let errors = self.handle.state.lock().errors.clone();
         let mut reported = self.handle.reported.lock();
         if errors.failures > reported.failures

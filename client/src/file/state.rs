@@ -62,6 +62,8 @@ pub(super) struct Inner {
     pub(super) dirty_since: Option<Instant>,
     pub(super) last_write: Option<Instant>,
     pub(super) errors: BackgroundErrors,
+    /// Whether the buffers hold [pages of a mapping](super::mapped).
+    pub(super) has_pages: bool,
     /// Set while the buffer of a closed file waits for a new credential.
     pub(super) kept: Option<Kept>,
     /// The slot that the volume must be in for a change to be applied: see [`Volume::fence_file`].
@@ -89,6 +91,10 @@ pub(super) struct BackgroundErrors {
     pub(super) losses: u64,
     /// The last error. Truncating to zero clears it.
     pub(super) last: Option<Error>,
+    /// How many times [pages of a mapping](super::mapped) were lost.
+    pub(super) page_losses: u64,
+    /// The cause of the last such loss.
+    pub(super) page_error: Option<Error>,
     /// A failed flush has been reported for all writes made before this instant.
     pub(super) reported_until: Option<Instant>,
 }
@@ -239,6 +245,11 @@ impl Inner {
 
     /// Discards all uncommitted changes and records the loss.
     pub(super) fn lose(&mut self, error: Error) {
+        if self.has_pages {
+            self.errors.page_losses += 1;
+            self.errors.page_error = Some(error.clone());
+        }
+
         self.dirty.clear_all();
         self.committing.clear_all();
         self.pending = Pending::default();
@@ -275,6 +286,7 @@ impl FileState {
                     dirty_since: None,
                     last_write: None,
                     errors: BackgroundErrors::default(),
+                    has_pages: false,
                     kept: None,
                     slot: None,
                     accounted: 0,
@@ -300,6 +312,7 @@ impl FileState {
         let mut kept = None;
         if inner.dirty.is_empty() && inner.committing.is_empty() {
             inner.dirty_since = None;
+            inner.has_pages = false;
             kept = inner.kept.take();
         }
         self.shared.budget.changed(inner.accounted, held);

@@ -32,7 +32,7 @@ impl FileState {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.session.check()?;
-            self.shared.check_credential(&self.session)?;
+            self.shared.require_credential(&self.session).await?;
             self.wait_for_space(data.len() as u64).await?;
             self.buffer(cred, Some(offset), data).map(drop)
         })
@@ -48,7 +48,7 @@ impl FileState {
     ) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             self.session.check()?;
-            self.shared.check_credential(&self.session)?;
+            self.shared.require_credential(&self.session).await?;
             self.revalidate(cred).await?;
             if data.is_empty() {
                 return Ok(self.lock().size());
@@ -69,7 +69,7 @@ impl FileState {
 
     /// Buffers data at an offset, or at the cached end of the file, and returns the offset. The caller must have waited
     /// for buffer space.
-    fn buffer(self: &Arc<Self>, cred: &Cred, at: Option<u64>, data: Bytes) -> Result<u64> {
+    pub(super) fn buffer(self: &Arc<Self>, cred: &Cred, at: Option<u64>, data: Bytes) -> Result<u64> {
         let now = self.shared.write_time(self.volume.id, self.ino);
         let (offset, uploads, many) = self.change(|inner| {
             let offset = at.unwrap_or_else(|| inner.size());
@@ -111,7 +111,7 @@ impl FileState {
     }
 
     /// Backpressure: waits until `len` more bytes fit in the buffer, and uploads buffered data to make space.
-    async fn wait_for_space(self: &Arc<Self>, len: u64) -> Result<()> {
+    pub(super) async fn wait_for_space(self: &Arc<Self>, len: u64) -> Result<()> {
         let options = &self.shared.options;
         let budget = &self.shared.budget;
         let mut entered: Option<(Retry, u64)> = None;
@@ -131,6 +131,9 @@ impl FileState {
             if fits(mine, options.file_dirty_bytes) && fits(all, options.client_dirty_bytes) {
                 return Ok(());
             }
+
+            // No upload can make space without a credential.
+            self.shared.require_credential(&self.session).await?;
 
             let (retry, failures_then) = entered.get_or_insert_with(|| (Retry::new(options), failures));
             if failures > *failures_then

@@ -174,6 +174,9 @@ impl Fs {
 
     /// Creates a directory and its missing parents. Succeeds if it exists, also when another client creates it
     /// concurrently.
+    ///
+    /// It fails with ENOENT rather than recreate the path of a volume that this client has used, and that another has
+    /// deleted or detached, for as long as that volume can come back.
     pub async fn create_dir_all(&self, path: impl AsRef<Path>) -> Result<()> {
         let path = path.as_ref();
         self.following(|| self.create_dir_all_once(path)).await
@@ -189,13 +192,19 @@ impl Fs {
             }
         }
         for dir in missing.into_iter().rev() {
-            if let Err(error) = self.create_dir_once(dir.components().as_path(), DEFAULT_MODE).await
+            if let Err(error) = self.create_missing_dir(dir.components().as_path()).await
                 && self.resolve_dir(dir).await.is_err()
             {
                 return Err(error);
             }
         }
         Ok(())
+    }
+
+    async fn create_missing_dir(&self, path: &Path) -> Result<()> {
+        let entry = self.resolve_parent(path).await.map_err(at(path))?;
+        entry.volume.check_no_former_junction(entry.parent, &entry.name).await.map_err(at(path))?;
+        entry.volume.mkdir(&self.cred, entry.parent, entry.name, DEFAULT_MODE).await.map(drop).map_err(at(path))
     }
 
     /// Removes an empty directory.

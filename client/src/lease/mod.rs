@@ -444,7 +444,7 @@ impl Shared {
                 return Ok(());
             }
             leases.session.check()?;
-            self.check_credential(&leases.session)?;
+            self.require_credential(&leases.session).await?;
             // No deadline here: each upload has its own, which is longer than a request's when servers are busy.
             let _ = tokio::time::timeout(MAX_QUEUE_AGE, changed).await;
         }

@@ -251,7 +251,7 @@ impl VolumeLeases {
 
     pub(super) async fn wait(&self, shared: &Shared, retry: &Retry, changed: impl Future<Output = ()>) -> Result<()> {
         // No lease is renewed or released, and no batch applied, while the credential is rejected.
-        shared.check_credential(&self.session)?;
+        shared.require_credential(&self.session).await?;
 
         // The timeout also lets the caller notice that a lease has expired.
         let left = retry.left();

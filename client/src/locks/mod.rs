@@ -350,7 +350,7 @@ impl FileLocks {
                     }
                 }
                 LocalGrant::Later => {
-                    shared.check_credential(&self.session)?;
+                    shared.require_credential(&self.session).await?;
                     let retry = unsure.get_or_insert_with(|| Retry::new(&shared.options));
                     let left = retry.left();
                     if left.is_zero() {

@@ -273,16 +273,40 @@ impl State {
             self.refresh_set_id(node);
         }
         if cached {
-            self.inodes.caches_pages(node, unlocked_end(offset, len.into(), page_size()));
-            if !open.file.is_leased() {
-                self.drop_pages_later(node);
-            }
+            self.note_cached_write(&open, offset, len);
         }
         // Many programs ignore the result of `close`, so a write must not be left in the buffer at the expiry.
         if flags & (libc::O_SYNC | libc::O_DSYNC) != 0 || open.file.volume().client().is_credential_ending() {
             self.commit(node, &open).await?;
         }
         Ok(len)
+    }
+
+    /// Takes dirty pages of a shared mapping. It never commits: the kernel would take a failure for their loss.
+    pub(super) async fn write_back(
+        self: &Arc<Self>,
+        node: NodeId,
+        handle: HandleId,
+        offset: u64,
+        data: Bytes,
+    ) -> FsResult<u32> {
+        let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
+        let len = data.len() as u32;
+        // The client logs the loss once, not for each page.
+        open.file.write_pages(offset, data).await.map_err(|error| Errno(error.errno()))?;
+
+        self.inodes.extend(node, offset + u64::from(len));
+        if u64::from(len) >= page_size() && !open.direct {
+            self.note_cached_write(&open, offset, len);
+        }
+        Ok(len)
+    }
+
+    fn note_cached_write(self: &Arc<Self>, open: &OpenFile, offset: u64, len: u32) {
+        self.inodes.caches_pages(open.node, unlocked_end(offset, len.into(), page_size()));
+        if !open.file.is_leased() {
+            self.drop_pages_later(open.node);
+        }
     }
 
     /// Makes all writes to the file durable, through whichever handle they came. It must work on a read-only descriptor

@@ -235,6 +235,16 @@ impl Handler for FileSystem {
     fn handle_killing_suid(&self, request: Request) {
         self.serve(request, true);
     }
+
+    fn handle_write_back(&self, request: Request) {
+        match request {
+            Request { node, operation: Operation::Write { handle, offset, data, reply, .. }, .. } => {
+                let fs = self.state.clone();
+                self.run(reply, async move { fs.write_back(node, handle, offset, data).await });
+            }
+            request => self.handle(request),
+        }
+    }
 }
 
 impl FileSystem {

@@ -57,15 +57,25 @@ impl Dispatcher {
         reply: R,
         make: impl FnOnce(Arc<Call<R>>) -> Operation,
     ) {
+        let handle = |request| {
+            if kill_suid { self.handler.handle_killing_suid(request) } else { self.handler.handle(request) }
+        };
+        self.dispatch_to(handle, req, node, reply, make);
+    }
+
+    fn dispatch_to<R: Fail>(
+        &self,
+        handle: impl FnOnce(Request),
+        req: &Header,
+        node: INodeNo,
+        reply: R,
+        make: impl FnOnce(Arc<Call<R>>) -> Operation,
+    ) {
         self.busy_poll.received();
         let process = Process { uid: req.uid().unwrap_or(NOBODY), gid: req.gid().unwrap_or(NOBODY), pid: req.pid() };
         let call = self.calls.begin(req.request_id().0, process.pid, reply);
         let request = Request { process, node: NodeId(node.0), operation: make(call.clone()) };
-        if kill_suid {
-            self.handler.handle_killing_suid(request)
-        } else {
-            self.handler.handle(request)
-        }
+        handle(request);
         call.register();
         self.busy_poll.poll();
     }
@@ -316,7 +326,14 @@ impl Filesystem for Dispatcher {
         let handle = handle(fh);
         let data = Bytes::copy_from_slice(data);
         let kill_suid = how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        self.ask(req, node, reply, |reply| Operation::Write { handle, offset, data, flags, kill_suid, reply });
+        let make = |reply| Operation::Write { handle, offset, data, flags, kill_suid, reply };
+
+        if how.contains(WriteFlags::FUSE_WRITE_CACHE) {
+            let write_back = |request| self.handler.handle_write_back(request);
+            self.dispatch_to(write_back, req, node, reply, |call| make(reply_to(call, drop)));
+        } else {
+            self.ask(req, node, reply, make);
+        }
     }
 
     fn flush(&self, req: &Header, node: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {

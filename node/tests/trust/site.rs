@@ -336,8 +336,7 @@ async fn a_replaced_credential_file_is_reloaded_only_for_the_same_user() {
     let client = Client::connect(ConnectOptions::new([nodes[0].addr()]), parts.clone()).await.unwrap();
     let first = parts.dial.shown().unwrap();
     bert.replace(&file).unwrap();
-    // Long enough for the file to be polled.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    parts.dial.reload().await;
     assert!(Arc::ptr_eq(&first, &parts.dial.shown().unwrap()), "sessions and files are anna's");
     let (_, renewed) = admin.renew_user("anna", 0).await.unwrap();
     renewed.replace(&file).unwrap();

@@ -42,6 +42,9 @@ pub trait Dial: Send + Sync + 'static {
     fn shown_until(&self) -> Option<i64> {
         None
     }
+
+    /// Looks for a replacement of this side's certificate, and presents it from then on. By default there is none.
+    async fn reload(&self) {}
 }
 
 /// Accepts connections.

@@ -131,8 +131,8 @@ pub(super) async fn undelete(to: &ConnectArgs, args: UndeleteArgs, json: bool) -
 
     let result = client.undelete_volume(&deleted, &name, at.as_ref().map(ClusterPath::as_bytes)).await;
     let hint = match result.as_ref().err().and_then(weft_client::Error::refusal) {
-        Some(Refusal::VolumeExists { .. }) => Some("another volume has its name now: add --as NAME"),
-        Some(Refusal::Exists { .. }) => Some("something else is at its path now: add --at PATH"),
+        Some(Refusal::VolumeExists { .. }) => Some("another volume has its name now: add --as NAME".to_string()),
+        Some(Refusal::Exists { .. }) => at.as_ref().map(path_taken_hint),
         _ => None,
     };
     let volume = result.doing(&doing).map_err(|failure| hint.into_iter().fold(failure, Failure::hint))?;
@@ -150,6 +150,13 @@ pub(super) async fn undelete(to: &ConnectArgs, args: UndeleteArgs, json: bool) -
         false => output::line(text)?,
     }
     close(&client).await
+}
+
+fn path_taken_hint(path: &ClusterPath) -> String {
+    format!(
+        "{path} is in use, perhaps by a program that kept writing after the deletion; those files are outside the \
+         volume and its policies. Stop it, run `weft mv {path} {path}.new`, and undelete again; or add --at PATH"
+    )
 }
 
 /// A deleted volume does not keep its tenant or its policies from being deleted.

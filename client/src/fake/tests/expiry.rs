@@ -167,6 +167,68 @@ fn an_open_file_keeps_its_buffer_and_takes_no_write_until_a_new_login() {
 }
 
 #[test]
+fn the_first_call_after_a_new_login_succeeds() {
+    run(async {
+        let mount = Mount::new(HOUR_S, 0).await;
+        let file = new_file(&mount.volume, "log").await;
+
+        mount.sign_in.suspend(HOUR_S);
+        mount.sign_in.replace_file(HOUR_S);
+        mount.put("first", LARGE).await.expect("no call has met the expiry before");
+
+        mount.sign_in.suspend(HOUR_S);
+        mount.put("late", 10).await.expect_err("expired");
+        mount.sign_in.replace_file(HOUR_S);
+        file.write_at(0, Bytes::from_static(b"more")).await.expect("the rejection was of the old credential");
+        mount.client.close().await.expect("nothing was lost");
+    });
+}
+
+#[test]
+fn pages_written_back_after_the_expiry_are_stored_after_a_new_login() {
+    run(async {
+        let mount = Mount::new(HOUR_S, 0).await;
+        let file = new_file(&mount.volume, "array").await;
+        let ino = file.ino();
+        mount.sign_in.suspend(HOUR_S);
+        mount.put("late", 10).await.expect_err("expired");
+
+        file.write_pages(0, Bytes::from(vec![7; LARGE])).await.expect("buffered");
+        assert_eq!(file.sync().await.expect_err("not durable").reason(), Reason::CredentialExpired);
+        file.release().await;
+        drop(file);
+        sleep(Duration::from_secs(10)).await;
+
+        mount.sign_in.renew(HOUR_S);
+        mount.client.sync().await.expect("nothing was lost");
+        assert_eq!(mount.stored_size(ino), LARGE);
+    });
+}
+
+#[test]
+fn pages_beyond_the_buffer_fail_their_file_until_it_is_reopened() {
+    run(async {
+        let mount = Mount::new(HOUR_S, 0).await;
+        let file = new_file(&mount.volume, "array").await;
+        mount.sign_in.suspend(HOUR_S);
+        mount.put("late", 10).await.expect_err("expired");
+
+        let too_many = Bytes::from(vec![0; mount.client.shared.options.file_dirty_bytes as usize]);
+        file.write_pages(0, Bytes::from(vec![7; LARGE])).await.expect("buffered");
+        file.write_pages(LARGE as u64, too_many).await.expect_err("it does not wait");
+
+        mount.sign_in.renew(HOUR_S);
+        for result in [file.sync().await, file.sync().await, file.read_at(0, 1).await.map(drop), file.close().await] {
+            assert_eq!(result.expect_err("pages are lost").errno(), 5);
+        }
+        mount.client.sync().await.expect_err("the volume reports it too");
+
+        let reopened = mount.volume.open(&Cred::root(), file.ino(), true, true).await.expect("opened");
+        reopened.sync().await.expect("the loss was before its time");
+    });
+}
+
+#[test]
 fn a_revocation_is_reported_and_nothing_more_is_acknowledged() {
     run(async {
         let mount = Mount::new(HOUR_S, 0).await;

@@ -31,6 +31,25 @@ fn pattern(len: usize) -> Vec<u8> {
 }
 
 #[test]
+fn a_writer_does_not_recreate_the_path_of_a_volume_that_can_come_back() {
+    run(async {
+        let (fake, fs) = start(899).await;
+        let admin = fake.client().await;
+        admin.create_volume("team", 2, Some(b"/team")).await.unwrap();
+        fs.create_dir_all("/team/job").await.unwrap();
+
+        // The first step of a deletion.
+        let entry = admin.resolve_parent(&Cred::root(), b"/team").await.unwrap();
+        entry.volume.remove_junction(&Cred::root(), entry.parent, entry.name).await.unwrap();
+        assert_eq!(errno(fs.create_dir_all("/team/job").await), ENOENT);
+        assert!(!fs.try_exists("/team").await.unwrap());
+
+        admin.delete_volume("team").await.unwrap();
+        fs.create_dir_all("/team/job").await.expect("the volume is gone for good");
+    });
+}
+
+#[test]
 fn write_replaces_atomically_and_keeps_the_mode_when_replies_are_lost() {
     run(async {
         let (fake, fs) = start(900).await;

@@ -33,6 +33,9 @@ fn a_deleted_volume_comes_back_until_its_retention_ends() {
     shell.run("weft volume delete v --yes");
     shell.fails("weft cat /v/tree/open/large", "/v");
     shell.fails("weft --credential ben.credential volume undelete v", "admin");
+    shell.run("weft mkdir -p /v/late");
+    shell.fails("weft volume undelete v", "`weft mv /v /v.new`");
+    assert_eq!(shell.run("weft mv /v /v.new; weft ls /v.new").trim(), "late");
     shell.run("weft volume undelete v");
     let is_below = |line: &String| line.starts_with("/v/");
     assert!(files(&shell).into_iter().filter(is_below).eq(before.into_iter().filter(is_below)));
