@@ -17,6 +17,9 @@ use crate::time::Timestamp;
 use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys};
 
+/// Set in the `owner` of a [local](Binding::is_local) binding. Slots are counted from 1, so none has this bit.
+const LOCAL: u64 = 1 << 63;
+
 /// A policy, and the path or the directory that it is bound to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bound {
@@ -39,6 +42,7 @@ impl Bound {
 pub(crate) struct Binding {
     pub(crate) bound: Bound,
     /// The slot of the volume in which it was made. A slot stays with the name when volumes are swapped.
+    /// Read it with [`Binding::slot`].
     pub(crate) owner: SlotId,
     /// Empty for all volumes of the space.
     pub(crate) volumes: Vec<VolumeId>,
@@ -72,6 +76,19 @@ impl Bound {
 }
 
 impl Binding {
+    pub(crate) fn slot(&self) -> SlotId {
+        SlotId(self.owner.0 & !LOCAL)
+    }
+
+    /// Whether the volume had it before it became a mirror, and the source has never had it since.
+    pub(crate) fn is_local(&self) -> bool {
+        self.owner.0 & LOCAL != 0
+    }
+
+    pub(crate) fn into_local(self) -> Binding {
+        Binding { owner: SlotId(self.owner.0 | LOCAL), ..self }
+    }
+
     pub(crate) fn holds_in(&self, volume: VolumeId) -> bool {
         self.volumes.is_empty() || self.volumes.contains(&volume)
     }

@@ -46,7 +46,7 @@ pub enum Edit {
     },
     /// Binds policies to directories that are about to leave their paths. Attachments of an earlier format get paths.
     Keep(Vec<Bound>),
-    /// Takes over the policies of a mirror's source.
+    /// Takes over the policies of a mirror's source. Those that only the mirror has had stay until they are detached.
     Mirror(Vec<Bound>),
 }
 
@@ -76,22 +76,28 @@ impl Edit {
     fn try_plan(&self, view: &dyn View, volumes: &[Volume], volume: VolumeId) -> Result<Option<Rebinding>, Fail> {
         let mut draft = Draft::new(view, volumes, volume)?;
         let is_mirror = mirror_token(view, volume)?.is_some();
+        let is_set_up = !is_mirror || come_from_source(view, draft.scope.space(), volume)?;
         match self {
             Edit::Keep(moved) if is_mirror || moved.is_empty() && !draft.scope.is_main() => return Ok(None),
             // It has been promoted since it asked its source.
             Edit::Mirror(_) if !is_mirror => return Ok(None),
+            Edit::Detach { path, policy } if is_mirror && is_set_up && draft.is_only_local(path, policy)? => {}
             Edit::Label { .. } | Edit::Detach { .. } if is_mirror => return Err(Refusal::Mirrored.into()),
             _ => {}
         }
 
         let before = Bindings::of(view, draft.scope.space())?;
+        if !is_set_up {
+            draft.mark_local()?;
+        }
+
         let adopted = if draft.scope.is_main() { draft.guard.attachments.clone() } else { Vec::new() };
         if draft.scope.is_main() {
             draft.adopt()?;
         }
 
-        let labelled = draft.apply(self)?;
-        let is_set_up = !is_mirror || come_from_source(view, draft.scope.space(), volume)?;
+        // A mirror's inodes, with their labels, are its source's.
+        let labelled = draft.apply(self)?.filter(|_| !is_mirror);
         if draft.list == before.list && adopted.is_empty() && labelled.is_none() && is_set_up {
             return Ok(None);
         }
@@ -176,13 +182,69 @@ impl<'a> Draft<'a> {
                 moved.iter().for_each(|bound| self.add(self.scope.bind(bound.clone())));
                 self.prune().map(|()| None)
             }
-            Edit::Mirror(theirs) => {
-                theirs.iter().try_for_each(|bound| check_name(&bound.policy))?;
-                self.list.retain(|binding| !self.scope.owns(binding));
-                self.list.extend(theirs.iter().map(|bound| self.scope.bind(bound.clone())));
-                Ok(None)
+            Edit::Mirror(theirs) => self.mirror(theirs).map(|()| None),
+        }
+    }
+
+    /// A new source may never have seen these bindings, so their absence there is no detachment.
+    fn mark_local(&mut self) -> Result<(), Fail> {
+        self.prune()?;
+        for binding in std::mem::take(&mut self.list) {
+            self.list.push(if self.scope.owns(&binding) { binding.into_local() } else { binding });
+        }
+        Ok(())
+    }
+
+    fn mirror(&mut self, theirs: &[Bound]) -> Result<(), Fail> {
+        theirs.iter().try_for_each(|bound| check_name(&bound.policy))?;
+
+        // Nearly every poll brings the same list, which then needs no search.
+        let received: Vec<Binding> = theirs.iter().map(|bound| self.scope.bind(bound.clone())).collect();
+        if self.list.ends_with(&received) {
+            self.list.truncate(self.list.len() - received.len());
+        }
+
+        for binding in std::mem::take(&mut self.list) {
+            if !self.scope.owns(&binding) || self.outlasts_source(&binding, theirs)? {
+                self.list.push(binding);
             }
         }
+        self.list.extend(received);
+        Ok(())
+    }
+
+    /// Whether a mirror keeps a binding in addition to those of its source.
+    fn outlasts_source(&self, binding: &Binding, theirs: &[Bound]) -> Result<bool, Fail> {
+        let bound = &binding.bound;
+        if theirs.contains(bound) {
+            return Ok(false);
+        }
+        if binding.is_local() {
+            return Ok(true);
+        }
+
+        // The source prunes the binding of a deleted directory, which a snapshot or a clone here may still have.
+        let is_attached = theirs.contains(&Bound { dir: None, ..bound.clone() });
+        let was_pruned = is_attached && locate(&self.layers()?, self.id(), bound)?.is_none();
+        Ok(was_pruned && self.is_needed(&self.volumes()?, bound)?)
+    }
+
+    /// Whether a policy is attached at a path, and not by the mirror's source.
+    fn is_only_local(&self, path: &str, policy: &str) -> Result<bool, Fail> {
+        let layers = self.layers()?;
+        let mut found = Vec::new();
+        for binding in self.list.iter().filter(|each| each.holds_in(self.id()) && each.bound.policy == policy) {
+            if shown(&layers, self.id(), &binding.bound)? == path {
+                found.push(binding);
+            }
+        }
+        Ok(!found.is_empty() && found.into_iter().all(Binding::is_local))
+    }
+
+    /// Those of the space that the group has.
+    fn volumes(&self) -> Result<Vec<VolumeId>, Fail> {
+        let of_group = crate::machine::volume_list(self.view)?;
+        Ok(of_group.into_iter().filter(|(_, space)| *space == self.scope.space()).map(|(id, _)| id).collect())
     }
 
     fn add(&mut self, new: Binding) {
@@ -232,7 +294,7 @@ impl<'a> Draft<'a> {
             if is_wanted && self.scope.owns(&binding) {
                 dir = dir.or(locate(&layers, volume, &binding.bound)?);
             } else {
-                inherited = inherited.or(is_wanted.then_some(binding.owner));
+                inherited = inherited.or(is_wanted.then_some(binding.slot()));
                 kept.push(binding);
             }
         }
@@ -279,9 +341,7 @@ impl<'a> Draft<'a> {
 
     /// Drops the bindings of volumes that are gone, and of directories that no volume or snapshot has.
     fn prune(&mut self) -> Result<(), Fail> {
-        let all = crate::machine::volume_list(self.view)?;
-        let all: Vec<VolumeId> =
-            all.into_iter().filter(|(_, space)| *space == self.scope.space()).map(|(id, _)| id).collect();
+        let all = self.volumes()?;
 
         for mut binding in std::mem::take(&mut self.list) {
             let is_everywhere = binding.volumes.is_empty();

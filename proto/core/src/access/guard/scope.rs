@@ -47,7 +47,7 @@ impl<'a> Scope<'a> {
 
     /// Whether a binding holds in this volume, and removing it opens no volume that this one was made from.
     pub(super) fn owns(&self, binding: &Binding) -> bool {
-        let is_own = binding.owner == self.volume.slot && !binding.volumes.contains(&self.related[0].id);
+        let is_own = binding.slot() == self.volume.slot && !binding.volumes.contains(&self.related[0].id);
         binding.holds_in(self.volume.id) && (is_own || self.is_main())
     }
 
