@@ -115,6 +115,7 @@ fn grace_for(cause: &Refusal) -> Option<Duration> {
         | Refusal::Denied
         | Refusal::NoVolume { .. }
         | Refusal::VolumeExists { .. }
+        | Refusal::SnapshotExists { .. }
         | Refusal::TooLarge { .. }
         | Refusal::Unsupported { .. }
         | Refusal::WrongVersion { .. } => Some(SHORT_GRACE),
@@ -134,6 +135,7 @@ fn with_remedy(cause: Refusal) -> Error {
             return stalled(cause.to_string().trim_start_matches("invalid argument: "));
         }
         Refusal::NotTrusted { .. } => "each site needs the other's bundle, from `weft site trust export`",
+        Refusal::SnapshotExists { .. } => "the source has another of that name: delete the mirror's own",
         Refusal::QuotaExceeded => "raise it with `weft volume quota`",
         Refusal::Unsupported { .. } | Refusal::UpgradeRequired { .. } | Refusal::WrongVersion { .. } => {
             "upgrade the older of the two sites"
@@ -170,6 +172,7 @@ mod tests {
         let cases = [
             (Refusal::new(Reason::NoSource, "data"), Some((15, Reason::NoSource))),
             (Refusal::NotTrusted { why: "a stranger".into() }, Some((15, Reason::Stalled))),
+            (Refusal::SnapshotExists { name: "daily".into() }, Some((15, Reason::Stalled))),
             (Refusal::QuotaExceeded, Some((120, Reason::Stalled))),
             (Refusal::NoSpace { why: "full".into() }, Some((120, Reason::Stalled))),
             (Refusal::new(Reason::SourceNotReady, "data is being flattened"), None),

@@ -1,6 +1,6 @@
 //! The dependents of versions, on the leader of their volume's group.
 
-use weft_core::access::guard;
+use weft_core::access::guard::{self, Target};
 use weft_core::entry::{Command, Cred};
 use weft_core::governance::hints::Birth;
 use weft_core::governance::holds::{self, RemoteDependent};
@@ -56,6 +56,11 @@ impl Request<'_> {
         let on = self.readable(group, cred, dir).await?;
         self.enforcer.reporter.change(Change::Depend { on, dependent: dependent.clone() }).await?;
 
+        // A mirror may have decided to drop the version without this hint. The publisher must then find it gone.
+        if let Ok(mirrors) = self.enforcer.storage.mirrors() {
+            drop(mirrors.missing_inputs(self.volume).await);
+        }
+
         // A mirror or a full volume takes no link, and the index is enough in this cluster.
         if let Err(refusal) = Box::pin(self.link_dependent(group, dir, dependent)).await {
             tracing::debug!(%refusal, "a dependent was not linked");
@@ -86,6 +91,32 @@ impl Request<'_> {
         let version = group.read_local(|view| guard::version_birth(view, self.volume, dir))?;
         let version = version.ok_or(Refusal::NoEntry)?;
         self.enforcer.storage.mirrors()?.report_dependents_now(group, self.volume, version).await
+    }
+
+    /// Lets a mirror drop the inputs that stall it now, if any. Each audit record comes first.
+    pub(super) async fn discard_inputs(&self, group: &Group, cred: &Cred) -> Result<(), Refusal> {
+        group.cluster_level().require(FeatureLevel::REFERENCES)?;
+        if cred.uid != 0 {
+            return Err(Refusal::NotPermitted);
+        }
+        // Only the leader knows them.
+        group.read(|_| Ok(())).await?;
+
+        let mirrors = self.enforcer.storage.mirrors()?;
+        let Some(mut missing) = mirrors.missing_inputs(self.volume).await else { return Ok(()) };
+        while let Some(version) = missing.needed.last().copied() {
+            let target = Target { epoch: None, ino: version.ino, name: None };
+            let event = self.event(group, &target, "input-discarded", "the mirror's source lacks it".into());
+            let mut event = event.ok_or(Refusal::Busy { retry_after_ms: 100 })?;
+            if event.user.is_empty() {
+                event.user = cred.uid.to_string();
+            }
+            self.enforcer.reporter.change(Change::Record(vec![event.bounded()])).await?;
+
+            missing.needed.pop();
+            missing.discarded.insert(version);
+        }
+        Ok(())
     }
 
     /// Refuses to retire a version that a release at another site needs. Clients of Weft 0.2.1 or earlier do not check.

@@ -4,7 +4,7 @@
 //! The source replaces that mirror's earlier list. A lost message, a new leader and a restored source therefore all
 //! need only the next report, and a release that goes is withdrawn however it went.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -134,7 +134,7 @@ impl Mirrors {
         self.fleet.reports.lock().entry(volume).or_default().clone()
     }
 
-    fn report_dependents<'a>(
+    pub(super) fn report_dependents<'a>(
         &'a self,
         group: &'a Group,
         id: VolumeId,
@@ -213,7 +213,7 @@ impl Mirrors {
         let mut found = Vec::new();
         for (dir, hints) in hints {
             let Some(input) = group.read_local(|view| guard::version_birth(view, volume, *dir))? else { continue };
-            if let Some(hint) = first_existing(&liveness, hints).await {
+            if let Some(hint) = first_existing(&liveness, hints, &BTreeSet::new()).await {
                 found.push(RemoteDependent { input, path: hint.path.clone(), version: hint.version });
             }
         }
@@ -223,28 +223,45 @@ impl Mirrors {
     async fn send_report(&self, target: &DestinationState, report: DependentsReport) -> Result<(), Refusal> {
         let needs_nothing = report.dependents.is_empty() && report.awaited.is_none();
         let ask = MirrorRequest::Dependents { volume: target.volume.clone(), report: Box::new(report) };
+        match self.ask_source(target, &ask).await? {
+            Some(MirrorResponse::Done) => Ok(()),
+            Some(_) => Err(unexpected()),
+            None if needs_nothing => Ok(()),
+            None => Err(Refusal::InUse { why: "that site needs a newer weft".into() }),
+        }
+    }
+
+    /// Sends a request of feature level 12 to the leader of a mirror's source. `None` if that is too old for it.
+    pub(super) async fn ask_source(
+        &self,
+        target: &DestinationState,
+        ask: &MirrorRequest,
+    ) -> Result<Option<MirrorResponse>, Refusal> {
         let mut leader = None;
         for _ in 0..MAX_REDIRECTS {
             let link = self.shared_link(target.site, target.terms.waits, leader.as_ref()).await?;
             if link.level() < FeatureLevel::REFERENCES {
-                let why = "that site needs a newer weft".into();
-                return if needs_nothing { Ok(()) } else { Err(Refusal::InUse { why }) };
+                return Ok(None);
             }
 
-            match self.while_alive(&link, link.ask(&ask)).await? {
-                MirrorResponse::Done => return Ok(()),
+            match self.while_alive(&link, link.ask(ask)).await? {
                 MirrorResponse::Elsewhere { node, addr } => leader = Some((node, addr)),
-                _ => return Err(unexpected()),
+                response => return Ok(Some(response)),
             }
         }
         Err(busy())
     }
 }
 
-/// A release whose group does not answer counts, so that it delays no report.
-async fn first_existing<'a>(liveness: &Liveness<'_>, hints: &'a [Hint]) -> Option<&'a Hint> {
+/// A release whose group does not answer counts, so that it delays no report. Those that are `leaving` do not.
+pub(super) async fn first_existing<'a>(
+    liveness: &Liveness<'_>,
+    hints: &'a [Hint],
+    leaving: &BTreeSet<Birth>,
+) -> Option<&'a Hint> {
     for hint in hints {
         if let HintKind::Identity(identity) = &hint.kind
+            && !leaving.contains(&identity.tree)
             && !matches!(liveness.volume_with(identity).await, Ok(None))
         {
             return Some(hint);
@@ -276,7 +293,7 @@ fn omit_paths(dependents: &mut [RemoteDependent]) {
     }
 }
 
-fn busy() -> Refusal {
+pub(super) fn busy() -> Refusal {
     Refusal::Busy { retry_after_ms: 500 }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use weft_core::ids::{SiteId, VolumeId};
+use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::{self, DestinationState, State};
 use weft_core::refusal::{Reason, Refusal};
 use weft_core::site::peers::PeerSite;
@@ -23,6 +24,9 @@ use crate::meta::Group;
 const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A transfer whose last failed attempt is older has resumed. This is less than a waiting client's grace period.
 const RESUMED_AFTER_MS: u64 = 10_000;
+/// The limits of a search for a cycle: its length in mirrors, and its duration.
+const MAX_CYCLE: usize = 64;
+const CYCLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One attempt of a driver.
 #[derive(Clone)]
@@ -88,6 +92,15 @@ impl Mirrors {
         target: &DestinationState,
     ) -> Result<Refusal, Refusal> {
         let failed = self.retry_mirror(group, volume.id).await?;
+        if Box::pin(self.waits_in_cycle(group, volume.id, Vec::new())).await? {
+            let why = format!(
+                "the source {} waits for a cycle of mirrors, none of which has a snapshot: run `weft mirror delete` on \
+                 the volume that should be the source",
+                volume.name
+            );
+            return Ok(Refusal::Invalid { why });
+        }
+
         let is_stalled = failed.is_some_and(|failed| {
             let has_resumed = target.transfer.is_some() && failed.age_ms >= RESUMED_AFTER_MS;
             let is_lost = matches!(failed.cause, Refusal::NoChunk | Refusal::BadSum { .. });
@@ -105,6 +118,32 @@ impl Mirrors {
         };
         let remedy = format!("run `weft mirror {command} {name}` at its site");
         Ok(Refusal::Invalid { why: format!("the source {name} is a {state} mirror without a snapshot: {remedy}") })
+    }
+
+    /// Deadlock detection by edge chasing: each mirror that its source has refused a first snapshot adds its token to
+    /// `waiting`, and asks that source. A search that fails is repeated with the next offer.
+    pub(super) async fn waits_in_cycle(
+        &self,
+        group: &Group,
+        volume: VolumeId,
+        mut waiting: Vec<u64>,
+    ) -> Result<bool, Refusal> {
+        let state = group.read_local(|view| mirror::read_state(view, volume))?;
+        let Some(target) = state.target.filter(DestinationState::follows) else { return Ok(false) };
+        if waiting.contains(&target.token) {
+            return Ok(true);
+        }
+
+        let failure = recorded_failure(group, volume, &target);
+        let was_refused = failure.is_some_and(|failure| matches!(failure.cause, Refusal::Invalid { .. }));
+        if !was_refused || !target.history.is_empty() || target.transfer.is_some() || waiting.len() >= MAX_CYCLE {
+            return Ok(false);
+        }
+
+        waiting.push(target.token);
+        let ask = MirrorRequest::FindCycle { volume: target.volume.clone(), waiting };
+        let response = tokio::time::timeout(CYCLE_TIMEOUT, self.ask_source(&target, &ask)).await;
+        Ok(matches!(response, Ok(Ok(Some(MirrorResponse::Cycle(true))))))
     }
 
     pub(crate) fn retry_subscription(&self, site: SiteId) -> Option<FailedAttempt> {

@@ -16,6 +16,7 @@ use weft_core::storage::{LazyStatus, SubscriptionStatus};
 
 use super::Mirrors;
 use super::dependents::Reports;
+use super::inputs::MissingInputs;
 use super::link::Link;
 use super::offer::Offers;
 use crate::settings::Role;
@@ -40,6 +41,7 @@ pub(crate) struct Fleet {
     links: Mutex<BTreeMap<SiteId, Arc<tokio::sync::Mutex<SharedLinks>>>>,
     pub(super) offers: Offers,
     pub(super) reports: Mutex<BTreeMap<VolumeId, Arc<tokio::sync::Mutex<Reports>>>>,
+    pub(super) missing_inputs: Mutex<BTreeMap<VolumeId, Arc<tokio::sync::Mutex<MissingInputs>>>>,
     /// The last known leader of each lazy mirror's source, and its address.
     pub(super) sources: Mutex<BTreeMap<VolumeId, (NodeId, String)>>,
     pub(super) lazy: Mutex<BTreeMap<VolumeId, LazyStatus>>,
@@ -62,6 +64,7 @@ impl Fleet {
             links: Mutex::default(),
             offers: Offers::default(),
             reports: Mutex::default(),
+            missing_inputs: Mutex::default(),
             sources: Mutex::default(),
             lazy: Mutex::default(),
             subscriptions: Mutex::default(),

@@ -10,7 +10,7 @@
 //! - `lazy`: starts lazy mirrors, and fetches their chunks. `subscribe` creates them, and `junctions` shows them.
 //! - `fleet`: the connections and the memory that many mirrors share. `enrol`: trust by a token.
 //! - `failures`: the last errors, for clients that wait.
-//! - `dependents`: tells a source which of its versions this site's releases need.
+//! - `dependents`: tells a source which of its versions this site's releases need. `inputs` keeps those that it lacks.
 //! - `prefetch`: keeps several delta pages in flight.
 //! - `chunks`: fetches chunks from another site. `compress`: compresses them in transit.
 //!
@@ -28,6 +28,7 @@ mod failures;
 mod fleet;
 pub mod fuzzing;
 pub(crate) mod handover;
+mod inputs;
 pub(crate) mod junctions;
 mod lazy;
 pub(crate) mod link;

@@ -298,6 +298,7 @@ impl Mirrors {
             | MirrorRequest::Policies { .. }
             | MirrorRequest::Depend { .. }
             | MirrorRequest::Dependents { .. }
+            | MirrorRequest::FindCycle { .. }
             | MirrorRequest::Report { .. } => Box::pin(self.share(&peer, ask)).await?,
             MirrorRequest::Enrol { id, secret, site } => self.redeem(&link.conn, id, &secret, *site).await?,
             MirrorRequest::Digest { volume, chunk, pg, len } => {

@@ -30,6 +30,7 @@ impl Mirrors {
             | MirrorRequest::Policies { volume }
             | MirrorRequest::Depend { volume, .. }
             | MirrorRequest::Dependents { volume, .. }
+            | MirrorRequest::FindCycle { volume, .. }
             | MirrorRequest::Report { volume, .. } => self.named(peer, volume)?,
             MirrorRequest::WasDeleted { volume } => return self.was_deleted(*volume).await,
             _ => return self.list_volumes(peer).await,
@@ -51,6 +52,9 @@ impl Mirrors {
             MirrorRequest::Policies { .. } => self.policies_in(&group, &volume).map(MirrorResponse::Policies),
             MirrorRequest::Depend { dependents, .. } => self.add_dependents(peer, volume.slot, dependents).await,
             MirrorRequest::Dependents { report, .. } => self.accept_dependents(peer, &volume, &group, *report).await,
+            MirrorRequest::FindCycle { waiting, .. } => {
+                self.waits_in_cycle(&group, volume.id, waiting).await.map(MirrorResponse::Cycle)
+            }
             MirrorRequest::Report { report, .. } => {
                 let followers = group.read_local(|view| mirror::read_state(view, volume.id))?.followers;
                 if followers.iter().any(|follower| follower.token == report.token && follower.site == peer.site) {

@@ -214,10 +214,14 @@ fn waits_end_without_a_source(north: &Cluster, south: &Cluster) {
     here.run("weft mirror create --from north:photos --to copy --continuous --wait; weft volume create earlier");
     there.run("weft volume delete photos --yes");
 
+    there.run("weft mirror create --from south:ring2 --to ring1; weft mirror create --from south:ring4 --to ring3");
+    here.run("weft mirror create --from north:ring3 --to ring2");
+
     // Each takes a grace period, so they run at once.
     let waits = [
         ("create --from north:potos --to new", "north has no potos"),
         ("create --from north:potos --to earlier", "weft volume delete earlier"),
+        ("create --from north:ring1 --to ring4", "a cycle of mirrors"),
         ("status copy", "weft volume undelete photos"),
     ];
     std::thread::scope(|scope| {

@@ -3,6 +3,9 @@
 use clap::{Args, Subcommand, builder::ValueParser};
 use weft_client::RemoteVolume;
 
+use super::files::path_parser;
+use crate::path::ClusterPath;
+
 /// `weft mirror keep`.
 #[derive(Debug, Args)]
 pub(crate) struct KeepPathsArgs {
@@ -91,6 +94,9 @@ Examples:
     Resume {
         /// The destination volume
         volume: String,
+        /// If the mirror is stalled because its source lacks inputs of this site's releases, drop those. This is audited
+        #[arg(long)]
+        discard_inputs: bool,
         /// Wait until the mirror has caught up with the source's current state
         #[arg(long)]
         wait: bool,
@@ -142,7 +148,8 @@ Examples, on the site that is back:
   weft mirror reverse photos --continuous --clone salvage
 
 Changes that were never replicated are kept in a snapshot named unsent-.., for you to review and copy.
-Nothing is merged.")]
+Nothing is merged. If a release at this site was made from a version that the new source lacks, the mirror stalls
+unless a clone keeps that version.")]
     Reverse {
         /// The former source volume
         volume: String,
@@ -153,6 +160,12 @@ Nothing is merged.")]
         /// Create a writable clone with the unreplicated changes, if there are any
         #[arg(long, value_name = "NAME")]
         clone: Option<String>,
+        /// Path of the clone's junction. Default: /NAME
+        #[arg(long, value_name = "PATH", value_parser = path_parser(), requires = "clone")]
+        at: Option<ClusterPath>,
+        /// Do not create a junction for the clone
+        #[arg(long, conflicts_with = "at", requires = "clone")]
+        no_junction: bool,
         /// Also carry the named snapshots that the new source has taken since they last agreed
         #[arg(long)]
         snapshots: bool,

@@ -19,6 +19,7 @@ use crate::progress::Progress;
 use crate::table::{Align, Table};
 use crate::{human, output, system};
 
+use super::clone::Junction;
 use super::lazy;
 use super::site::unknown;
 use super::snapshot::show_differences;
@@ -213,7 +214,7 @@ pub(crate) async fn run(to: &ConnectArgs, mut command: MirrorCommand, json: bool
     let asked = match &command {
         MirrorCommand::Create { to: volume, wait: true, .. }
         | MirrorCommand::Status { volume, wait: true }
-        | MirrorCommand::Resume { volume, wait: true }
+        | MirrorCommand::Resume { volume, wait: true, .. }
         | MirrorCommand::Reverse { volume, wait: true, .. } => begin_wait(&client, volume).await?,
         _ => MirrorWait::default(),
     };
@@ -257,7 +258,11 @@ pub(crate) async fn run(to: &ConnectArgs, mut command: MirrorCommand, json: bool
                 format!("paused mirror {volume}; to continue: weft mirror resume {volume}"),
             )?;
         }
-        MirrorCommand::Resume { volume, wait } => {
+        MirrorCommand::Resume { volume, discard_inputs, wait } => {
+            if discard_inputs {
+                let (mirror, _) = mirror_state(&client, &volume).await?;
+                mirror.discard_missing_inputs().await.doing(format!("resume mirror {volume}"))?;
+            }
             apply(&client, &volume, "resume", MirrorOp::Pause { on: false }).await?;
             output::done(json, json!({ "volume": volume }), format!("resumed mirror {volume}"))?;
             if wait {
@@ -274,8 +279,9 @@ pub(crate) async fn run(to: &ConnectArgs, mut command: MirrorCommand, json: bool
             output::done(json, json!({ "volume": volume }), format!("updated mirror {volume}"))?;
         }
         MirrorCommand::Promote { volume } => promote(&client, &volume, json).await?,
-        MirrorCommand::Reverse { volume, from, clone, snapshots, terms: policy, wait } => {
-            reverse(&client, &volume, from, options(policy, snapshots), clone.as_deref(), json).await?;
+        MirrorCommand::Reverse { volume, from, clone, at, no_junction, snapshots, terms: policy, wait } => {
+            let junction = Junction { at, no_junction };
+            reverse(&client, &volume, from, options(policy, snapshots), clone.as_deref(), &junction, json).await?;
             if wait {
                 wait_until_caught_up(&client, &volume, asked).await?;
             }
@@ -419,11 +425,16 @@ async fn reverse(
     from: Option<RemoteVolume>,
     options: MirrorOptions,
     clone: Option<&str>,
+    junction: &Junction,
     json: bool,
 ) -> Result<(), Failure> {
-    // Validate the clone's name before changing anything.
-    let clone = clone.map(|clone| default_junction(clone).map(|at| (clone, at))).transpose()?;
     let (volume, _) = mirror_state(client, name).await?;
+    // Choose the clone's path before changing anything.
+    let at = match clone {
+        Some(clone) => junction.path(&volume, clone).await?,
+        None => None,
+    };
+
     let reversed = volume.reverse_mirror(from.as_ref(), options).await;
     let Reversed { source, unsent, .. } = explain(reversed, client, "reverse", name)?;
 
@@ -434,8 +445,8 @@ async fn reverse(
     ))?;
 
     let mut created = None;
-    if let Some((clone, at)) = clone {
-        created = salvage(client, &volume, unsent, clone, &at).await?.then_some(clone);
+    if let Some(clone) = clone {
+        created = salvage(client, &volume, unsent, clone, at.as_ref()).await?.then_some(clone);
         say(match created {
             Some(_) => format!("created volume {clone}, a writable clone of that snapshot"),
             None => format!("there are no unreplicated changes, so volume {clone} was not created"),
@@ -510,13 +521,19 @@ fn delete_op(name: &str, state: &MirrorState, only: Option<&RemoteVolume>, all: 
 }
 
 /// Clones the snapshot that holds the unreplicated changes. Returns whether there is one.
-async fn salvage(client: &Client, volume: &Volume, kept: Name, clone: &str, at: &ClusterPath) -> Result<bool, Failure> {
+async fn salvage(
+    client: &Client,
+    volume: &Volume,
+    kept: Name,
+    clone: &str,
+    at: Option<&ClusterPath>,
+) -> Result<bool, Failure> {
     let doing = format!("create volume {clone} from the unreplicated changes");
     let kept = match volume.snapshot(&system::cred(), kept).await {
         Err(Error::Refused(Refusal::NoSnapshot { .. })) => return Ok(false),
         found => found.doing(&doing)?,
     };
-    with_junction_hint(client.clone_volume(volume, &kept, clone, Some(at.as_bytes())).await, clone, &doing)?;
+    with_junction_hint(client.clone_volume(volume, &kept, clone, at.map(ClusterPath::as_bytes)).await, clone, &doing)?;
     Ok(true)
 }
 

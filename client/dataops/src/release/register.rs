@@ -140,7 +140,7 @@ impl Ledger {
         let site = source.site_name;
         Ok(Some(format!(
             "site {site} has not confirmed that it keeps {id} ({error}). The mirror keeps asking, but if that version \
-             is retired there first, it vanishes here too: copy its files if you depend on them"
+             is retired there first, the mirror stalls to keep it"
         )))
     }
 }

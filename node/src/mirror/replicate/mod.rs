@@ -148,6 +148,7 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
     follow.mirrors.fleet.lazy.lock().remove(&volume);
     follow.mirrors.fleet.sources.lock().remove(&volume);
     follow.mirrors.fleet.reports.lock().remove(&volume);
+    follow.mirrors.fleet.missing_inputs.lock().remove(&volume);
     if let Some(uploader) = follow.uploader {
         let end = Command::EndSession { client: uploader.client, space: uploader.space };
         // If this fails, the next leader ends the session, because it did not open it.
@@ -339,6 +340,7 @@ pub(super) fn needs_operator(refusal: &Refusal) -> bool {
             | Refusal::NoVolume { .. }
             | Refusal::NoSpace { .. }
             | Refusal::QuotaExceeded
+            | Refusal::SnapshotExists { .. }
             | Refusal::Unsupported { .. }
             | Refusal::UpgradeRequired { .. }
             | Refusal::WrongVersion { .. }

@@ -7,6 +7,7 @@ use weft_core::level::FeatureLevel;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse, Offer, Offered};
 use weft_core::mirror::step::of_id;
 use weft_core::mirror::{CommonSnapshot, DeltaCursor, DestinationState, MirrorStep, Transfer, TransferStats};
+use weft_core::namespace::labels::Guard;
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
@@ -27,7 +28,7 @@ impl Replicator {
         unkept: Option<Refusal>,
     ) -> Result<(), Refusal> {
         let now = date_round(target.current, now, self.group.level()?);
-        let (offered, governance) = self.offer(target).await.map_err(|refusal| match refusal {
+        let (offered, mut governance) = self.offer(target).await.map_err(|refusal| match refusal {
             Refusal::NoVolume { .. } => self.left_behind(target).unwrap_or(refusal),
             _ => refusal,
         })?;
@@ -37,14 +38,27 @@ impl Replicator {
                 return Err(self.no_common(target));
             }
             step(&self.group, self.volume, MirrorStep::Agree { id: common.id }).await?;
+
+            // The new source knows nothing of this site's releases. If this fails, the periodic report follows.
+            let _ = self.mirrors.report_dependents(&self.group, self.volume, None).await;
             return Ok(());
         }
         if common.id != target.base.id {
             return Err(self.give_way(target, offered.volume).await);
         }
+
+        // A source that is not guarded sends no list, but a guarded volume needs one to tell its own policies by.
+        if target.history.is_empty()
+            && self.link.as_ref().is_some_and(|link| link.level() >= FeatureLevel::RECOVERY)
+            && self.group.read_local(|view| Guard::of_volume(view, self.volume))?.is_some()
+        {
+            governance.policies.get_or_insert((Vec::new(), true));
+        }
         self.mirrors.govern(&self.group, self.volume, governance, common.id == 0).await?;
+
         if let Some(current) = offered.current(now) {
             // This step also makes the volume match its source, if it did not before.
+            let _checked = Box::pin(self.mirrors.check_inputs(&self.group, self.volume)).await?;
             let news = target.trouble.is_some() || target.history.is_empty();
             if news || self.reported_at.is_none_or(|reported_at| reported_at.elapsed() >= STATUS_INTERVAL) {
                 self.reported_at = Some(Instant::now());

@@ -37,7 +37,10 @@ impl Replicator {
 
         let CommonSnapshot { id, .. } = transfer.to;
         let name = transfer.name.clone().ok_or_else(gone)?;
+        let checked = Box::pin(self.mirrors.check_inputs(&self.group, self.volume)).await?;
         step(&self.group, self.volume, MirrorStep::Publish { id, name }).await?;
+        drop(checked);
+
         tracing::debug!(volume = %self.volume, "published a transfer");
         // Chunks that are still unreferenced will stay so.
         self.stored.clear();

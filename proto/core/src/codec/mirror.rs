@@ -99,6 +99,7 @@ code_enum!(MirrorRequest {
     20 => OfferLazy(offer),
     21 => WasDeleted { volume },
     30 => Dependents { volume, report },
+    31 => FindCycle { volume, waiting },
 });
 code_struct!(DependentsReport { token, mirror, dependents, awaited });
 code_enum!(MirrorResponse {
@@ -122,6 +123,7 @@ code_enum!(MirrorResponse {
     18 => Policies(policies),
     19 => Enrolled(name),
     20 => Deleted(is_deleted),
+    21 => Cycle(is_found),
 });
 code_struct!(Hello { protocol, site, name, node, addr, serves });
 code_struct!(Offer { volume, token, follower, have });

@@ -76,7 +76,7 @@ fn sum_all(view: &dyn View, volume: VolumeId, seed: u64, after: &Bytes) -> Resul
 }
 
 /// Visits a bounded batch of records after `after`, and returns the cursor for the next batch.
-fn scan_batch(
+pub(super) fn scan_batch(
     view: &dyn View,
     range: KeyRange,
     after: &Bytes,

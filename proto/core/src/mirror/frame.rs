@@ -154,6 +154,9 @@ pub enum MirrorRequest {
     WasDeleted { volume: VolumeId },
     /// Replaces the mirror's earlier report. The response is `Done`. Needs [`FeatureLevel::REFERENCES`].
     Dependents { volume: String, report: Box<DependentsReport> },
+    /// Asks whether a volume is one of the `waiting` mirrors, given by their tokens, or waits for its first snapshot
+    /// from one. The response is `Cycle`. Needs [`FeatureLevel::REFERENCES`].
+    FindCycle { volume: String, waiting: Vec<u64> },
 }
 
 /// The versions in a mirror that releases at its site were made from. The source keeps them from being retired.
@@ -248,6 +251,8 @@ pub enum MirrorResponse {
     Enrolled(String),
     /// Whether a volume that the site knows was deleted.
     Deleted(bool),
+    /// Whether mirrors wait for each other.
+    Cycle(bool),
 }
 
 /// The handshake message that identifies a peer.

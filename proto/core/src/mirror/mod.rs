@@ -24,6 +24,7 @@ pub mod lazy;
 pub mod named;
 pub(crate) mod op;
 pub mod plan;
+pub mod removals;
 pub mod step;
 pub mod terms;
 pub mod verify;
