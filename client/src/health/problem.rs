@@ -102,8 +102,6 @@ pub enum Problem {
     ReplicasSetAside { node: NodeId, replicas: u64 },
     /// The cluster map lists the volume, but its metadata group has no records of it.
     VolumeWithoutRecords { volume: String },
-    /// A rollback or a promotion waits for the volume's group or for a lease. Writes may still go to the old contents.
-    PromotionWaiting { volume: String },
     /// The group loses its quorum with one host, although the cluster has enough hosts to avoid that.
     VotersShareHost { group: GroupId },
     /// So many placement groups have all their replicas on one host, although the cluster has another.
@@ -150,6 +148,8 @@ pub enum Problem {
     FenceStalled { site: String, why: String },
     /// The volume, or one of its snapshots or clones, references chunks that no server has.
     ChunksLost { volume: String },
+    /// A rollback or a promotion waits for the volume's group or for a lease. Writes may still go to the old contents.
+    PromotionWaiting { volume: String },
 }
 
 impl Problem {
