@@ -71,15 +71,15 @@ impl Images {
 
     async fn react(&self, system: &Group, site: SiteId, theirs: &Claim) -> Result<(), Refusal> {
         let phase = |role: &Role| role.import.as_ref().filter(|import| import.is_active()).map(|import| import.phase);
-        let before = system.read_local(Role::read)?;
+        let mut was_fenced = false;
         let after = change_role(system, |role| {
+            was_fenced = role.import.as_ref().is_some_and(Import::is_fenced);
             let term = system.read_local(Lineage::read)?.term;
             let round = next_round(system, role.import.as_ref())?;
             Ok(role.react(site, theirs, self.copier.map.get().site, term, round, system.now()))
         })
         .await?;
 
-        let was_fenced = before.import.as_ref().is_some_and(Import::is_fenced);
         let event = match phase(&after) {
             Some(Phase::Fencing) if !was_fenced => {
                 self.fenced.notify_one();

@@ -255,7 +255,10 @@ pub(crate) async fn change(system: &Group, how: impl Fn(Import) -> Result<Import
 }
 
 /// Changes the cluster's role, and returns the result.
-pub(crate) async fn change_role(system: &Group, how: impl Fn(Role) -> Result<Role, Refusal>) -> Result<Role, Refusal> {
+pub(crate) async fn change_role(
+    system: &Group,
+    mut how: impl FnMut(Role) -> Result<Role, Refusal>,
+) -> Result<Role, Refusal> {
     loop {
         let expected = system.read(Role::read).await?;
         let new = how(expected.clone())?;
