@@ -19,7 +19,7 @@ use crate::lock::{Lock, Sharing};
 use crate::pack::{Sealed, label};
 use crate::pages::{Cutter, Draft, size_of};
 use crate::repository::{Backup, Repository, new_id};
-use crate::roster::{Standing, overtaken};
+use crate::roster::{Roster, Standing, overtaken};
 use crate::seal::random;
 use crate::store::Listed;
 use crate::transfer::{Transfer, compute};
@@ -57,6 +57,8 @@ impl Repository {
     }
 
     async fn attempt(&self, client: &Client, lock: &Lock, transfer: &Transfer) -> Result<Backup> {
+        Roster::settle(&self.store).await?;
+
         // First, so that any prune which it does not show keeps the backup from being entered.
         let survey = Survey::load(self).await?;
         let Survey { history, roster, .. } = &survey;

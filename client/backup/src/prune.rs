@@ -45,6 +45,7 @@ impl Repository {
         }
 
         Lock::during(&self.store, Sharing::Exclusive, transfer, async |lock| {
+            Roster::settle(&self.store).await?;
             let Survey { history, mut roster, missed } = Survey::load_proven(self).await?;
             roster.ids = history.ids().into_iter().collect();
             let pruned = select(history, retention)?;
@@ -196,20 +197,29 @@ impl Sweep<'_> {
         }
 
         roster.condemned.extend(objects.iter().cloned());
-        match roster.record_prune(self.repository).await {
-            Err(Error::Store { .. }) => roster.block(&self.repository.store).await?,
-            recorded => recorded?,
-        }
+        self.announce(roster).await?;
 
         // An id stays until its manifest is gone, or the next prune could overlook that backup and delete its data.
         for id in ids {
             self.delete(&format!("{BACKUPS}/{id}")).await?;
             roster.ids.remove(id);
         }
+        // Another prune may end the block without knowing what is condemned. From here on it finds the same garbage.
+        if roster.is_blocked() {
+            self.announce(roster).await?;
+        }
         self.delete_condemned(roster, objects).await?;
 
         // This ends a block, and spares the next entries the list.
         roster.record_prune(self.repository).await
+    }
+
+    /// Makes an entry, which is empty if the store takes no other.
+    async fn announce(&self, roster: &mut Roster) -> Result<()> {
+        match roster.record_prune(self.repository).await {
+            Err(error @ Error::Store { .. }) => roster.block(&self.repository.store).await.or(Err(error)),
+            recorded => recorded,
+        }
     }
 
     /// A pack is condemned only once its chunks have another copy.

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::ballot;
+use crate::ballot::Ballots;
 use crate::error::{Error, Result, damage};
 use crate::format::{ROSTER, RosterEntry};
 use crate::repository::Repository;
@@ -57,13 +57,8 @@ pub(crate) enum Standing {
 
 impl Roster {
     pub(crate) async fn load(repository: &Repository) -> Result<Roster> {
-        // The listing only shortens the search.
         let store = &repository.store;
-        let listed = store.list(ROSTER).await?;
-        let mut last = listed.keys().filter_map(|name| number_of(name)).max().unwrap_or(0);
-        while damage(store.find(&object(last + 1)).await)?.is_ok() {
-            last += 1;
-        }
+        let last = last_number(store).await?;
 
         let mut roster = Roster { last, ..Roster::default() };
         for number in (1..=last).rev() {
@@ -78,6 +73,11 @@ impl Roster {
             roster.condition = roster.condition.max(if is_empty { Condition::Blocked } else { Condition::Damaged });
         }
         Ok(roster)
+    }
+
+    /// Writes the entry that a failed command has left undecided. It would otherwise displace the caller's.
+    pub(crate) async fn settle(store: &Store) -> Result<()> {
+        Ballots::new(store, object(last_number(store).await? + 1)).finish().await
     }
 
     /// Fails if the latest backup may not be among the ids.
@@ -145,13 +145,21 @@ impl Roster {
     pub(crate) async fn record_prune(&mut self, repository: &Repository) -> Result<()> {
         self.last_prune = self.last + 1;
         let sealed = self.seal(repository);
-        if self.append(&repository.store, sealed).await? { Ok(()) } else { Err(overtaken()) }
+        if !self.append(&repository.store, sealed).await? {
+            return Err(overtaken());
+        }
+        self.condition = Condition::Intact;
+        Ok(())
     }
 
     /// Stands in for [`Roster::record_prune`] in a full store, which still takes an empty object. What is condemned is
     /// then unknown, so no backup may run until a prune has recorded it.
     pub(crate) async fn block(&mut self, store: &Store) -> Result<()> {
-        if self.append(store, Bytes::new()).await? { Ok(()) } else { Err(overtaken()) }
+        if !self.append(store, Bytes::new()).await? {
+            return Err(overtaken());
+        }
+        self.condition = Condition::Blocked;
+        Ok(())
     }
 
     /// The next entry.
@@ -166,54 +174,9 @@ impl Roster {
 
     /// Returns `false` if another command has taken the next number.
     async fn append(&mut self, store: &Store, data: Bytes) -> Result<bool> {
-        let name = object(self.last + 1);
-        let is_own = if has_conditions(store).await {
-            match create(store, &name, data.clone()).await {
-                // MinIO resets the connection after a refused probe, and `object_store` repeats no conditional write.
-                Err(Error::Store { .. }) => create(store, &name, data).await?,
-                created => created?,
-            }
-        } else {
-            create_by_ballot(store, &name, data).await?
-        };
-
+        let is_own = Ballots::new(store, object(self.last + 1)).decide(data).await?;
         self.last += u64::from(is_own);
         Ok(is_own)
-    }
-}
-
-/// Whether the store refuses to create an object that exists. Some refuse any condition, and some ignore it.
-async fn has_conditions(store: &Store) -> bool {
-    // The first attempt may create it.
-    for _ in 0..2 {
-        if matches!(store.put_new(&format!("{ROSTER}/probe"), Bytes::new()).await, Ok(false)) {
-            return true;
-        }
-    }
-    false
-}
-
-/// Returns `false` if the entry is another command's.
-async fn create(store: &Store, name: &str, data: Bytes) -> Result<bool> {
-    let created = store.put_new(name, data.clone()).await;
-    if matches!(created, Ok(true)) {
-        return created;
-    }
-
-    // Only the reply may have been lost. A sealed value is unique.
-    damage(store.get(name).await)?.map_or(created, |found| Ok(!data.is_empty() && found == data))
-}
-
-/// As [`create`]. It also writes the entry that was chosen for another command, which may have been killed.
-async fn create_by_ballot(store: &Store, name: &str, data: Bytes) -> Result<bool> {
-    let earlier = ballot::propose(store, name, &data).await?;
-    let is_own = earlier.as_ref().is_none_or(|earlier| !data.is_empty() && *earlier == data);
-    let chosen = earlier.unwrap_or(data);
-
-    // The probe may have met a passing error, in a store whose other commands hold no ballots.
-    match create(store, name, chosen.clone()).await {
-        Err(Error::Store { verb: "write", .. }) => store.put(name, vec![chosen]).await.map(|()| is_own),
-        created => Ok(created? && is_own),
     }
 }
 
@@ -223,6 +186,16 @@ pub(crate) fn overtaken() -> Error {
         "a prune and another command ran at the same time despite their locks, so this one has stopped: run it again"
             .into(),
     )
+}
+
+async fn last_number(store: &Store) -> Result<u64> {
+    // The listing only shortens the search.
+    let listed = store.list(ROSTER).await?;
+    let mut last = listed.keys().filter_map(|name| number_of(name)).max().unwrap_or(0);
+    while damage(store.find(&object(last + 1)).await)?.is_ok() {
+        last += 1;
+    }
+    Ok(last)
 }
 
 /// `None` if it does not open.

@@ -4,6 +4,7 @@ use std::fmt;
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -16,6 +17,7 @@ use object_store::{
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::format::{LOCKS, PACKS};
 use crate::repository::Repository;
@@ -110,6 +112,12 @@ pub(super) async fn sweep(objects: &InMemory, case: impl AsyncFn(Trial)) {
     futures::stream::iter(plans).for_each_concurrent(TRIALS_AT_ONCE, trial).await;
 }
 
+/// A machine's way to these objects, with delays and a setting for conditions that the seed chooses.
+pub(super) fn jittery(objects: &InMemory, seed: u64) -> Repository {
+    let conditions = Conditions::ALL[xxh3_64_with_seed(&[], seed) as usize % Conditions::ALL.len()];
+    repository(Faulty::new(objects.clone(), conditions, Plan::Jitter { seed }))
+}
+
 /// The repository in these objects.
 pub(super) fn repository(objects: impl ObjectStore) -> Repository {
     Repository { store: Store::over(Arc::new(objects)), sealer: in_memory().sealer }
@@ -122,14 +130,7 @@ async fn run(
     plan: Plan,
     case: &impl AsyncFn(Trial),
 ) -> Vec<(Call, String)> {
-    let store = Faulty {
-        objects: objects.fork(),
-        own_locks: InMemory::new(),
-        conditions,
-        plan,
-        calls: Arc::default(),
-        pause: Arc::default(),
-    };
+    let store = Faulty::new(objects.fork(), conditions, plan);
     let trial = Trial {
         faulty: repository(store.clone()),
         sound: repository(Faulty { plan: Plan::Sound, calls: Arc::default(), ..store.clone() }),
@@ -174,6 +175,10 @@ enum Plan {
     /// Every listing lacks this object.
     Unlisted(Path),
     Full,
+    /// Each call waits for up to a quarter of a second.
+    Jitter {
+        seed: u64,
+    },
 }
 
 #[derive(Debug, Default)]
@@ -194,6 +199,10 @@ struct Faulty {
 }
 
 impl Faulty {
+    fn new(objects: InMemory, conditions: Conditions, plan: Plan) -> Faulty {
+        Faulty { objects, own_locks: InMemory::new(), conditions, plan, calls: Arc::default(), pause: Arc::default() }
+    }
+
     /// Where an object is kept.
     fn home(&self, path: &Path) -> &InMemory {
         let hides_locks = matches!(self.plan, Plan::Once { fault: Fault::Delay, .. });
@@ -212,11 +221,16 @@ impl Faulty {
         calls.push((call, path.to_string()));
         match self.plan {
             Plan::Once { nth: struck, fault } if struck == nth => Some(fault),
-            Plan::Sound | Plan::Once { .. } | Plan::Unlisted(_) | Plan::Full => None,
+            Plan::Sound | Plan::Once { .. } | Plan::Unlisted(_) | Plan::Full | Plan::Jitter { .. } => None,
         }
     }
 
     async fn pass<T>(&self, call: Call, path: &Path, effect: impl Future<Output = Result<T>>) -> Result<T> {
+        if let Plan::Jitter { seed } = self.plan {
+            let draw = xxh3_64_with_seed(&self.calls.lock().len().to_be_bytes(), seed);
+            tokio::time::sleep(Duration::from_millis(1 << (draw % 9))).await;
+        }
+
         match self.note(call, path) {
             Some(Fault::Error) => Err(injected()),
             Some(Fault::LostReply) => effect.await.and(Err(injected())),

@@ -22,7 +22,7 @@ use weft_core::image::{ImageAsk, ImageReply};
 use weft_proto::image::{Delivery, ImageCalls};
 
 use self::cluster::Cluster;
-use self::faults::{Conditions, Trial, interleave, repository, sweep, when_full};
+use self::faults::{Conditions, Trial, interleave, jittery, repository, sweep, when_full};
 use crate::format::PACKS;
 use crate::roster::{Roster, Standing};
 use crate::seal::random;
@@ -297,6 +297,32 @@ async fn no_entry_of_the_roster_is_overwritten_in_any_kind_of_store() {
         })
         .await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_of_the_prunes_on_unlike_machines_takes_an_entry_even_an_empty_one() {
+    const MACHINES: u64 = 3;
+    let mut won = 0;
+    for seed in 0..400 {
+        let objects = InMemory::new();
+        let prune = async |machine: u64| {
+            let repository = jittery(&objects, seed * MACHINES + machine);
+            let mut roster = Roster::default();
+            if machine < seed % (MACHINES + 1) {
+                roster.block(&repository.store).await.ok()?;
+            } else {
+                roster.ids.insert(machine.to_string());
+                roster.record_prune(&repository).await.ok()?;
+            }
+            Some(roster.ids)
+        };
+
+        let winners: Vec<_> = futures::future::join_all((0..MACHINES).map(prune)).await.into_iter().flatten().collect();
+        let stored = Roster::load(&repository(objects.clone())).await.unwrap();
+        assert!(winners.is_empty() || winners == [stored.ids], "seed {seed}: {winners:?}");
+        won += winners.len();
+    }
+    assert!(won > 200, "{won}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
