@@ -58,8 +58,6 @@ pub(crate) struct Broker {
     check_members: Notify,
     known: Mutex<HashMap<String, (Arc<Topic>, Instant)>>,
     partitions: Mutex<HashMap<(String, i32), Slot>>,
-    /// The volume of each topic that has one of its own; `None` once that has changed.
-    own_volumes: Mutex<HashMap<String, Option<VolumeId>>>,
     take_overs: Arc<Semaphore>,
     /// `None` once the term is over.
     supervisor: Mutex<Option<Supervisor>>,
@@ -106,11 +104,11 @@ impl Broker {
 
         let (failures, failed) = mpsc::channel(1);
         let has_moved = before.is_some() && before != place;
-        let supervisor = Supervisor { failures, has_moved, compaction_memory: tuning.compaction_memory };
+        let supervisor = Supervisor { failures, compaction_memory: tuning.compaction_memory };
         let broker = Broker {
             id: own.id(),
             topics,
-            groups: Coordinator::new(groups),
+            groups: Coordinator::new(groups, has_moved),
             identities: Identities::new(fs.clone(), options.connector.options.clone()),
             fetch_budget: Arc::new(Semaphore::new(FETCH_BUDGET_BYTES)),
             cluster_id: format!("weft-{}-{}-{}", fs.client().cluster_map().site, state.volume.id(), state.ino()),
@@ -123,7 +121,6 @@ impl Broker {
             alive,
             known: Mutex::default(),
             partitions: Mutex::default(),
-            own_volumes: Mutex::default(),
             take_overs: Arc::new(Semaphore::new(MAX_TAKE_OVERS)),
             supervisor: Mutex::new(Some(supervisor)),
         };
@@ -195,8 +192,7 @@ impl Broker {
         };
 
         let open = || async {
-            let mut supervisor = self.supervisor.lock().clone().ok_or(Code::NotLeaderOrFollower)?;
-            supervisor.has_moved |= self.has_moved(topic);
+            let supervisor = self.supervisor.lock().clone().ok_or(Code::NotLeaderOrFollower)?;
             let topic = topic.clone();
             let permit = self.take_overs.clone().acquire_owned().await;
             // In a task, because a take-over that is cancelled would keep its lock.
@@ -208,21 +204,6 @@ impl Broker {
         let partition = cell.get_or_try_init(open).await?.clone();
         partition.catch_up(topic).await?;
         Ok(partition)
-    }
-
-    /// Whether a topic that is a volume of its own has been rolled back in this term.
-    fn has_moved(&self, topic: &Topic) -> bool {
-        if topic.dir.ino() != Ino::ROOT {
-            return false;
-        }
-
-        let volume = Some(topic.dir.volume.id());
-        let mut own_volumes = self.own_volumes.lock();
-        let known = own_volumes.entry(topic.name.clone()).or_insert(volume);
-        if *known != volume {
-            *known = None;
-        }
-        known.is_none()
     }
 
     /// Checks with the cluster that this gateway still has its locks in a topic, and so knows the ends of its logs.

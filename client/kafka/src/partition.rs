@@ -38,8 +38,6 @@ enum Role {
 #[derive(Clone)]
 pub(crate) struct Supervisor {
     pub(crate) failures: mpsc::Sender<crate::Error>,
-    /// Whether the topics were elsewhere in the last term: a log may have been rolled back under running producers.
-    pub(crate) has_moved: bool,
     pub(crate) compaction_memory: u64,
 }
 
@@ -53,8 +51,12 @@ impl Partition {
 
         let started = Instant::now();
         let mut writer = take_over(topic.make_partition(index).await?).await?;
-        if supervisor.has_moved {
-            writer.expect_gaps();
+        if let Err(error) = writer.follow_swaps(&topic, index).await {
+            if let Err(error) = writer.close().await {
+                // One report is enough.
+                let _ = supervisor.failures.try_send(error);
+            }
+            return Err(error);
         }
         tracing::debug!(topic = topic.name, index, took = ?started.elapsed(), "leading a partition");
 

@@ -41,8 +41,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 pub struct Producer {
     topics: Topics,
     topic: Topic,
-    /// Whether the topic was rolled back, so that a log may lack batches that this producer has sent.
-    has_moved: bool,
     /// `None` if the keys choose it.
     partition: Option<i32>,
     sequences: Sequences,
@@ -86,7 +84,6 @@ impl Producer {
         Ok(Producer {
             topics,
             topic,
-            has_moved: false,
             partition,
             sequences: Sequences::new(),
             schedules: HashMap::new(),
@@ -250,19 +247,16 @@ impl Producer {
             let topic = self.topics.open(&self.topic.name).await?;
             topic.check_writable().and(topic.check_partition(partition))?;
             self.topic = topic;
-            self.has_moved = true;
         }
 
         let mut writer = Writer::open(self.topic.make_partition(partition).await?).await?;
-        if self.has_moved {
-            writer.expect_gaps();
-        }
 
         let schedule = self.schedules.entry(partition).or_default();
         let is_upkeep_due = schedule.take_turn(&self.topic.settings, Instant::now());
         schedule.count_append(batch.bytes().len());
 
         let appended = async {
+            writer.follow_swaps(&self.topic, partition).await?;
             if is_upkeep_due {
                 self.keep_up(&mut writer).await?;
             }

@@ -9,6 +9,7 @@ use crate::Code;
 use crate::dir::Dir;
 use crate::error::{Result, found};
 use crate::group::{GROUPS, Stored, home};
+use crate::log::History;
 use crate::topic::{CONCURRENCY, Topic, Topics};
 
 /// Compaction may replace segments while their records are counted.
@@ -72,7 +73,7 @@ pub struct Position {
     pub partition: i32,
     /// The offset at which the group goes on.
     pub committed: i64,
-    /// The offsets from there to the end.
+    /// The offsets from there to the end, without those that were skipped after a rollback.
     pub lag: i64,
 }
 
@@ -152,17 +153,12 @@ pub(crate) async fn groups_among(
                 _ => continue,
             };
 
-            positions.extend(partitions.iter().filter_map(
-                |&PartitionStatus { partition, start_offset, end_offset, .. }| {
-                    let committed = committed.get(&partition)?.0;
-                    Some(Position {
-                        topic: name.clone(),
-                        partition,
-                        committed,
-                        lag: end_offset - committed.clamp(start_offset, end_offset),
-                    })
-                },
-            ));
+            for (status, history) in partitions {
+                let PartitionStatus { partition, start_offset, end_offset, .. } = *status;
+                let Some(committed) = committed.get(&partition).map(|committed| committed.0) else { continue };
+                let lag = history.used_among(committed.clamp(start_offset, end_offset)..end_offset);
+                positions.push(Position { topic: name.clone(), partition, committed, lag });
+            }
         }
 
         let state = format!("{:?}", group.phase);
@@ -172,7 +168,16 @@ pub(crate) async fn groups_among(
     Ok(groups)
 }
 
-async fn with_id(topics: &Topics, name: &str) -> Result<(u32, Vec<PartitionStatus>)> {
-    let found = topics.open(name).await?;
-    Ok((found.id, partitions(&found, false).await?.into_iter().map(|(status, _)| status).collect()))
+async fn with_id(topics: &Topics, name: &str) -> Result<(u32, Vec<(PartitionStatus, History)>)> {
+    let topic = topics.open(name).await?;
+    let partitions = stream::iter(0..topic.config.partitions).map(|index| with_history(&topic, index));
+    Ok((topic.id, partitions.buffered(CONCURRENCY).try_collect().await?))
+}
+
+async fn with_history(topic: &Topic, index: i32) -> Result<(PartitionStatus, History)> {
+    let (status, _) = partition(topic, index, false).await?;
+    if !topic.was_compacted || status.segments == 0 {
+        return Ok((status, History::default()));
+    }
+    Ok((status, History::read(&topic.partition(index).await?).await?))
 }

@@ -17,7 +17,7 @@ pub const MAX_PARTITIONS: i32 = 4096;
 const MAX_NAME_BYTES: usize = 249;
 const CONFIG: &str = "topic.json";
 const FORMAT: u32 = 1;
-/// Of a topic that is or was compacted, whose batches Weft 0.2 would take for damaged.
+/// Of a topic that is or was compacted or has skipped offsets, whose batches Weft 0.2 would take for damaged.
 const COMPACTED_FORMAT: u32 = 2;
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 1 << 10..=1 << 30;
 const DEFAULT_SEGMENT_BYTES: u64 = 64 << 20;
@@ -55,6 +55,25 @@ impl Stored {
     fn new(id: u32, settings: &Settings, was_compacted: bool) -> Stored {
         let format = if was_compacted || settings.is_compacted() { COMPACTED_FORMAT } else { FORMAT };
         Stored { format, id, config: settings.config().clone(), settings: settings.beyond_config() }
+    }
+
+    fn parse(json: &[u8]) -> serde_json::Result<Stored> {
+        serde_json::from_slice(json.strip_prefix(b"\xef\xbb\xbf").unwrap_or(json))
+    }
+
+    /// Replaces `topic.json`, and keeps its mode. `false` if it no longer has this revision.
+    async fn replace(&self, dir: &Dir, revision: Revision) -> Result<bool> {
+        let mode = dir.lookup(CONFIG).await?.mode;
+        let written = match dir.write_vital(CONFIG, Expect::Entry(revision), self).await {
+            Err(error) if error.refusal() == Some(&Refusal::Changed) => return Ok(false),
+            written => written?,
+        };
+
+        let as_before = SetAttr { mode: Some(mode), ..SetAttr::default() };
+        if let Some(file) = found(dir.volume.setattr(&dir.cred, written.ino, as_before).await)? {
+            found(dir.adopt(&file).await)?;
+        }
+        Ok(true)
     }
 }
 
@@ -150,6 +169,23 @@ impl Topic {
         Writer::create(&dir).await.map(|()| dir)
     }
 
+    /// Raises the topic's format to one in which offsets may lack their records.
+    pub(crate) async fn allow_empty_batches(&self) -> Result<()> {
+        let invalid = |error| Error::new(Code::InvalidConfig, format!("{}/{CONFIG} is invalid: {error}", self.name));
+        loop {
+            let (revision, json) = self.dir.read(CONFIG).await?.ok_or(Code::UnknownTopicOrPartition)?;
+            let mut stored = Stored::parse(&json).map_err(invalid)?;
+            if stored.format != FORMAT {
+                return Ok(());
+            }
+
+            stored.format = COMPACTED_FORMAT;
+            if stored.replace(&self.dir, revision).await? {
+                return Ok(());
+            }
+        }
+    }
+
     /// Kafka's topic id. Its first half leads back to the name.
     pub(crate) fn uuid(&self) -> Uuid {
         Uuid::from_u64_pair(name_hash(&self.name), self.id.into())
@@ -197,8 +233,7 @@ impl Topics {
         let (revision, json) = dir.read(CONFIG).await?.ok_or_else(unknown)?;
 
         let invalid = |why: String| Error::new(Code::InvalidConfig, format!("{path}/{CONFIG} is invalid: {why}"));
-        let json = json.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&json);
-        let stored: Stored = serde_json::from_slice(json).map_err(|error| invalid(error.to_string()))?;
+        let stored = Stored::parse(&json).map_err(|error| invalid(error.to_string()))?;
         if ![FORMAT, COMPACTED_FORMAT].contains(&stored.format) {
             return Err(invalid(format!("format {} needs a newer weft", stored.format)));
         }
@@ -292,19 +327,9 @@ impl Topics {
                 .try_collect::<Vec<_>>()
                 .await?;
 
-            let dir = &topic.dir;
-            let mode = dir.lookup(CONFIG).await?.mode;
-            let stored = Stored::new(topic.id, &settings, topic.was_compacted);
-            let written = match dir.write_vital(CONFIG, Expect::Entry(topic.revision), &stored).await {
-                Err(error) if error.refusal() == Some(&Refusal::Changed) => continue,
-                written => written?,
-            };
-
-            let as_before = SetAttr { mode: Some(mode), ..SetAttr::default() };
-            if let Some(file) = found(dir.volume.setattr(&dir.cred, written.ino, as_before).await)? {
-                found(dir.adopt(&file).await)?;
+            if Stored::new(topic.id, &settings, topic.was_compacted).replace(&topic.dir, topic.revision).await? {
+                return self.open(name).await;
             }
-            return self.open(name).await;
         }
     }
 

@@ -1,9 +1,11 @@
-"""The volume of the topics is rolled back under a running gateway."""
+"""The volume of the topics is rolled back, with or without a running gateway."""
 
+import select
+import subprocess
 import time
 
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
-from conftest import Gateway, send, take, until, weft
+from conftest import Gateway, read, send, stored, take, until, weft, weft_json
 
 
 def end(gateway):
@@ -17,12 +19,20 @@ def end(gateway):
         consumer.close()
 
 
+def committed(consumer: Consumer, offset: int) -> bool:
+    try:
+        consumer.commit(offsets=[TopicPartition("t", 0, offset)], asynchronous=False)
+    except KafkaException:
+        return False
+    return True
+
+
 def test_a_running_consumer_gets_every_new_record():
     weft("volume", "create", "streams")
     weft("stream", "create", "t", "--partitions", 1)
     with Gateway() as gateway:
         options = {"group.id": "g", "auto.offset.reset": "earliest", "enable.auto.commit": False}
-        consumer = Consumer(gateway.config | options | {"heartbeat.interval.ms": 200})
+        consumer = Consumer(gateway.config | options | {"heartbeat.interval.ms": 200, "session.timeout.ms": 200_000})
         consumer.subscribe(["t"])
         for snapshot in ("kept", "lost"):
             send(gateway.config, "t", ["old"] * 10)
@@ -30,8 +40,8 @@ def test_a_running_consumer_gets_every_new_record():
             consumer.commit(asynchronous=False)
             weft("snapshot", "create", f"streams@{snapshot}")
 
-        weft("snapshot", "rollback", "streams@kept")
-        until(lambda: end(gateway) == 10)
+        weft("snapshot", "rollback", "streams@kept", "--keep", "undone")
+        until(lambda: end(gateway) == 20)
         missing = {f"new {number}".encode() for number in range(15)}
         send(gateway.config, "t", sorted(missing))
 
@@ -39,6 +49,12 @@ def test_a_running_consumer_gets_every_new_record():
         while missing:
             assert time.monotonic() < deadline, missing
             missing -= {message.value() for message in consumer.consume(15, 0.1)}
+        consumer.commit(asynchronous=False)
+
+        # The former member would hold up the rebalance for its whole session.
+        weft("volume", "promote", "undone", "--as", "streams")
+        assert send(gateway.config, "t", ["last"]) == [35]
+        until(lambda: consumer.poll(0.1) is None and committed(consumer, 36))
         consumer.close()
 
 
@@ -57,9 +73,69 @@ def test_a_running_idempotent_producer_goes_on():
             produce()
             weft("snapshot", "create", f"events@{snapshot}")
         weft("snapshot", "rollback", "events@kept")
+        weft("snapshot", "create", "events@again")
         produce()
-        assert errors == [None] * 3
-        until(lambda: end(gateway) == 2)
+        weft("snapshot", "rollback", "events@again", "--keep", "second")
+        assert send(gateway.config, "t", ["other"]) == [3]
+
+    with Gateway("--streams", "/events", address=gateway.address):
+        produce()
+        assert errors == [None] * 4
+
+
+def test_no_offset_is_given_out_twice(name: str) -> None:
+    streams = ("--streams", f"/{name}")
+
+    def produce(where: tuple[str, str] = streams) -> int:
+        weft("stream", "produce", "t", *where, input="value\n")
+        return stored("t", *where)[-1]["offset"]
+
+    weft("mkdir", f"/{name}")
+    weft("volume", "create", name, "--at", f"/{name}/t")
+    weft("stream", "create", "t", *streams)
+    produce()
+    weft("snapshot", "create", f"{name}@one")
+    assert [produce(), produce()] == [1, 2]
+
+    weft("mkdir", "/kept")
+    weft("snapshot", "rollback", f"{name}@one", "--keep", "first", "--at", "/kept/t")
+    assert [produce(("--streams", "/kept")), produce(), produce()] == [3, 3, 4]
+    weft("volume", "promote", "first", "--as", name)
+    assert produce() == 5
+
+    # The end of a deleted log is unknown.
+    weft("volume", "promote", "first", "--as", name)
+    assert produce() == 6
+    weft("volume", "promote", "first", "--as", name)
+    weft("volume", "delete", "first", "--yes")
+    weft("volume", "quota", name, "--bytes", 1)
+    with Gateway(*streams) as gateway:
+        assert len(read(gateway.config, "t", 5)) == 5
+        weft("volume", "quota", name, "--bytes", "1G")
+        assert produce() == 6 + 2**31
+        assert [message.offset() for message in read(gateway.config, "t", 6)] == [0, 1, 2, 3, 5, 6 + 2**31]
+
+        consumer = Consumer(gateway.config | {"group.id": "g"})
+        assert committed(consumer, 1)
+        consumer.close()
+    assert weft_json("stream", "show", "t", *streams)["records"] == 6
+    assert weft("stream", "groups", *streams).split()[-2] == "5"
+
+
+def test_the_command_follows_from_where_it_was(name: str) -> None:
+    streams = ("--streams", f"/{name}")
+    weft("volume", "create", name)
+    weft("stream", "create", "t", *streams)
+    weft("snapshot", "create", f"{name}@empty")
+    command = ["timeout", "60", "weft", "stream", "consume", "t", "--follow", *streams]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as follower:
+        while not select.select([follower.stdout], [], [], 0.2)[0]:
+            weft("stream", "produce", "t", *streams, input="before\n")
+
+        weft("snapshot", "rollback", f"{name}@empty")
+        weft("stream", "produce", "t", *streams, input="after\n")
+        assert "after\n" in follower.stdout
+        follower.terminate()
 
 
 def test_a_gateway_leaves_the_path_of_a_deleted_volume_free(tmp_path):

@@ -28,6 +28,8 @@ const POLL: Duration = Duration::from_millis(100);
 
 pub(crate) struct Coordinator {
     pub(crate) dir: Dir,
+    /// The version of the cluster map when the gateway came here from another volume, or 0.
+    arrived: u64,
     slots: Mutex<HashMap<String, Arc<Slot>>>,
 }
 
@@ -48,9 +50,14 @@ pub(crate) fn home(dir: &Dir) -> String {
     format!("{}-{}", dir.volume.client().cluster_map().site, dir.volume.id())
 }
 
+fn map_version(dir: &Dir) -> u64 {
+    dir.volume.client().cluster_map().version
+}
+
 impl Coordinator {
-    pub(crate) fn new(dir: Dir) -> Coordinator {
-        Coordinator { dir, slots: Mutex::default() }
+    pub(crate) fn new(dir: Dir, has_moved: bool) -> Coordinator {
+        let arrived = if has_moved { map_version(&dir) } else { 0 };
+        Coordinator { dir, arrived, slots: Mutex::default() }
     }
 
     /// A group that does not exist is empty, and has no file until it changes.
@@ -63,6 +70,10 @@ impl Coordinator {
         let (revision, stored) = Stored::read(&self.dir, group).await?.unzip();
         let mut stored = stored.unwrap_or_default();
         stored.settle_in(&home(&self.dir));
+        // After a rollback is undone, the file lists members that have since joined under other ids.
+        if stored.map_version < self.arrived && !stored.group.members.is_empty() {
+            stored.drop_members();
+        }
         stored.group.resume(0);
 
         let mut slots = self.slots.lock();
@@ -217,7 +228,7 @@ impl Slot {
             group.dirty = false;
             Ok(group.clone())
         })?;
-        let stored = Stored { group, offsets, home: home(&self.dir) };
+        let stored = Stored { group, offsets, home: home(&self.dir), map_version: map_version(&self.dir) };
 
         match self.dir.write_vital(&self.file, revision.map_or(Expect::Absent, Expect::Entry), &stored).await {
             Ok(written) => {

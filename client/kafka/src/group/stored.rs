@@ -24,6 +24,9 @@ pub(crate) struct Stored {
     /// The site and the volume in which it was written; empty in files of Weft 0.2.
     #[serde(default)]
     pub(crate) home: String,
+    /// The version of the cluster map at that time.
+    #[serde(default)]
+    pub(crate) map_version: u64,
 }
 
 /// By topic: its [id](crate::topic::Topic::id), and the offset of each partition.
@@ -60,10 +63,14 @@ impl Stored {
     /// and so go on from the committed offsets.
     pub(crate) fn settle_in(&mut self, home: &str) {
         if !self.home.is_empty() && self.home != home {
-            let generation = self.group.generation.wrapping_add(1);
-            self.group = Group::default();
-            self.group.generation = generation;
+            self.drop_members();
         }
+    }
+
+    pub(super) fn drop_members(&mut self) {
+        let generation = self.group.generation.wrapping_add(1);
+        self.group = Group::default();
+        self.group.generation = generation;
     }
 
     pub(crate) async fn names(dir: &Dir) -> Result<Vec<String>> {

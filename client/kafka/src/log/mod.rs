@@ -3,11 +3,13 @@
 //! Invariants:
 //! - Only the holder of the lock on the file `lock` writes, and its client never opens a second session.
 //! - A batch is acknowledged and served only when it is durable. A whole batch that another client could read stays.
-//! - The batches stand for all offsets without a gap, also after compaction.
+//! - The batches stand for all offsets without a gap, also after compaction. Empty ones stand for the offsets that a
+//!   rollback has discarded.
 //! - A checkpoint describes a durable prefix of its segment, so recovery scans only what follows it.
 
 mod age;
 mod compaction;
+mod history;
 mod index;
 mod marks;
 mod producers;
@@ -19,6 +21,7 @@ mod writer;
 pub(crate) use age::Now;
 #[doc(hidden)]
 pub use compaction::{Change, Compactor, Install};
+pub(crate) use history::History;
 pub use reader::{Reader, Slice};
 #[doc(hidden)]
 pub use writer::Writer;

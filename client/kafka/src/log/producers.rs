@@ -1,6 +1,6 @@
 //! The sequence numbers of a partition's idempotent producers. Pure.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
@@ -17,9 +17,9 @@ pub(super) struct Producers {
     known: BTreeMap<i64, Producer>,
     /// Whether a producer was ever forgotten. Only Weft 0.2 reads it.
     evicted: bool,
-    /// After a rollback, the producers that have appended since. Any other may be ahead of the log.
+    /// A producer whose last batch is before this offset may be ahead of the log.
     #[serde(skip)]
-    caught_up: Option<BTreeSet<i64>>,
+    moved_at: i64,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -51,25 +51,25 @@ impl Producers {
             }
             Some(_) => 0,
         };
-        let may_be_ahead = self.caught_up.as_ref().is_some_and(|all| !all.contains(&sequence.producer));
-        if sequence.first == expected || may_be_ahead && sequence.first > expected {
-            Ok(None)
-        } else {
-            Err(Code::OutOfOrderSequenceNumber)
+        if sequence.first == expected {
+            return Ok(None);
         }
+
+        let last = self.known.get(&sequence.producer).and_then(|known| known.recent.back());
+        let may_be_ahead = last.is_some_and(|last| last.2 < self.moved_at);
+        if !may_be_ahead || sequence.first < expected {
+            return Err(Code::OutOfOrderSequenceNumber);
+        }
+        if batch.follows_unconfirmed { Err(Code::NotLeaderOrFollower) } else { Ok(None) }
     }
 
-    /// Lets each producer skip the batches that a rollback has taken out of the log, once.
-    pub(super) fn expect_gaps(&mut self) {
-        self.caught_up = Some(BTreeSet::new());
+    /// Lets each producer skip, once, the batches that a rollback to this offset has taken out of the log.
+    pub(super) fn expect_gaps(&mut self, moved_at: i64) {
+        self.moved_at = moved_at;
     }
 
     pub(super) fn record(&mut self, batch: &Batch, offset: i64) {
         let Some(sequence) = batch.sequence else { return };
-        if let Some(caught_up) = &mut self.caught_up {
-            caught_up.insert(sequence.producer);
-        }
-
         let producer = self.known.entry(sequence.producer).or_default();
         if std::mem::replace(&mut producer.epoch, sequence.epoch) != sequence.epoch {
             producer.recent.clear();
@@ -84,7 +84,6 @@ impl Producers {
                 self.known.iter().min_by_key(|(_, known)| known.recent.back().map(|last| last.2))
         {
             self.known.remove(&oldest);
-            self.caught_up.iter_mut().for_each(|all| _ = all.remove(&oldest));
             self.evicted = true;
         }
     }
@@ -120,8 +119,12 @@ mod tests {
     fn after_a_rollback_a_producer_may_be_ahead_once() {
         let mut producers = Producers::default();
         producers.record(&pair(1, 0, 0), 0);
-        producers.expect_gaps();
+        producers.expect_gaps(2);
         assert_eq!((producers.check(&pair(1, 0, 8)), producers.check(&pair(2, 0, 4))), (Ok(None), Ok(None)));
+
+        let mut overtaking = pair(1, 0, 10);
+        overtaking.follows_unconfirmed = true;
+        assert_eq!(producers.check(&overtaking), Err(Code::NotLeaderOrFollower));
 
         producers.record(&pair(1, 0, 8), 2);
         assert_eq!(producers.check(&pair(1, 0, 12)), Err(Code::OutOfOrderSequenceNumber));

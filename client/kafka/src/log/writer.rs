@@ -5,9 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use weft_client::{Expect, File, Lock, NO_LEASES_XATTR, Refusal, SetAttr, SetTime};
 
+use super::history::History;
 use super::index::Index;
 use super::marks::Marks;
 use super::producers::Producers;
@@ -17,9 +19,9 @@ use crate::Code;
 use crate::batch::{Batch, HEADER_BYTES, OFFSET_BYTES};
 use crate::dir::{Dir, FILE_MODE};
 use crate::error::{Error, Result, found};
-use crate::topic::Config;
+use crate::topic::{Config, Topic};
 
-const LOCK: &str = "lock";
+pub(super) const LOCK: &str = "lock";
 /// A user who can open the lock file can block a gateway of Weft 0.2.1 or earlier.
 const LOCK_MODE: u16 = 0o660;
 /// Recovery scans at most this much, plus one group of appends.
@@ -42,6 +44,8 @@ pub struct Writer {
     producers: Producers,
     /// How much of the last segment its checkpoint covers.
     checkpointed: u64,
+    /// The offsets below this were given out in another volume.
+    floor: i64,
     health: Health,
     witness: Witness,
 }
@@ -107,7 +111,15 @@ impl Writer {
 
             let marks = Marks::read(&dir).await?;
             let reader = Arc::new(Reader::new(dir, full, last, marks));
-            Ok(Writer { reader, lock: (file.clone(), lock), producers, checkpointed, health: Health::Good, witness })
+            Ok(Writer {
+                reader,
+                lock: (file.clone(), lock),
+                producers,
+                checkpointed,
+                floor: 0,
+                health: Health::Good,
+                witness,
+            })
         };
 
         let recovered = recover.await;
@@ -117,9 +129,27 @@ impl Writer {
         recovered
     }
 
-    /// The log may have lost batches that running producers were told are stored.
-    pub(crate) fn expect_gaps(&mut self) {
-        self.producers.expect_gaps();
+    /// Skips the offsets that the partition gave out in volumes that this one has replaced, and lets producers be ahead
+    /// of a log that has moved. Call it before the first append.
+    pub(crate) fn follow_swaps<'a>(&'a mut self, topic: &'a Topic, index: i32) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let history = History::update(topic, index, &self.reader).await?;
+            self.producers.expect_gaps(history.moved_at);
+            self.floor = history.floor();
+            if self.floor <= self.reader.offsets().end {
+                return Ok(());
+            }
+
+            topic.allow_empty_batches().await?;
+            match self.append(&[], &topic.config).await {
+                // Consumers and retention must go on. The next append skips the offsets.
+                Err(error) if error.is_full() && !self.is_in_doubt() => {
+                    self.health = Health::Good;
+                    Ok(())
+                }
+                appended => appended.map(drop),
+            }
+        })
     }
 
     /// Sees each append once it is durable.
@@ -138,8 +168,15 @@ impl Writer {
         }
 
         let (file, size, mut next) = self.last(|last| (last.file.clone(), last.index.size, last.index.next_offset));
+        let mut gap = Vec::new();
+        while next < self.floor {
+            let empty = Batch::empty(next)?.extended_to(self.floor)?;
+            next = empty.next_offset();
+            gap.push(empty);
+        }
+
         let mut results = Vec::new();
-        let mut accepted = Vec::new();
+        let mut accepted: Vec<_> = gap.iter().map(|empty| (empty.base_offset, empty)).collect();
         for batch in batches {
             let repeat = self.producers.check(batch);
             results.push(repeat.map(|repeat| repeat.unwrap_or(next)));

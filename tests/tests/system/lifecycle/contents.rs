@@ -19,7 +19,7 @@ pub(super) struct Contents {
     /// Whether each run is active, by its number.
     pub(super) runs: BTreeMap<u64, bool>,
     pub(super) records: Vec<u64>,
-    /// The committed offset of the one consumer group.
+    /// The number of records that the one consumer group has committed.
     pub(super) offset: usize,
 }
 

@@ -132,6 +132,17 @@ impl Kafka {
 
     /// Returns the numbers in the records, up to the end of the log.
     pub(crate) fn fetch(&mut self, offset: usize) -> io::Result<Result<Vec<u64>, i16>> {
+        Ok(self.fetch_with_offsets(offset)?.map(|all| all.into_iter().map(|(_, number)| number).collect()))
+    }
+
+    /// The offset after the first `count` numbers. A rollback makes the log skip offsets.
+    pub(super) fn offset_after(&mut self, count: usize) -> Option<usize> {
+        let mut numbers = self.fetch_with_offsets(0).ok()?.ok()?;
+        numbers.dedup_by_key(|(offset, _)| *offset);
+        Some(numbers.get(count - 1)?.0 + 1)
+    }
+
+    fn fetch_with_offsets(&mut self, offset: usize) -> io::Result<Result<Vec<(usize, u64)>, i16>> {
         let mut next = (offset * WIDTH) as i64;
         let mut numbers = Vec::new();
         loop {
@@ -143,9 +154,10 @@ impl Kafka {
             while let Some(batch) = Batch::take(&mut batches).unwrap() {
                 let records =
                     records::decode(&batch).unwrap().map(Result::unwrap).filter(|record| record.offset >= next);
-                numbers.extend(
-                    records.map(|record| str::from_utf8(&record.value.unwrap()).unwrap().parse::<u64>().unwrap()),
-                );
+                for record in records {
+                    let number = str::from_utf8(&record.value.unwrap()).unwrap().parse().unwrap();
+                    numbers.push((record.offset as usize / WIDTH, number));
+                }
                 next = batch.next_offset();
             }
         }

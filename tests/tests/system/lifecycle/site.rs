@@ -163,8 +163,11 @@ impl Site {
         if let Some(call) = step.call {
             self.make_call(step.user, call);
         }
-        if let Some(offset) = step.commit {
-            wait_for("the commit", || self.kafka().commit(offset).is_ok_and(|committed| committed.is_ok()));
+        if let Some(count) = step.commit {
+            wait_for("the commit", || {
+                let mut kafka = self.kafka();
+                kafka.offset_after(count).is_some_and(|offset| matches!(kafka.commit(offset), Ok(Ok(()))))
+            });
         }
     }
 

@@ -65,7 +65,7 @@ pub(super) struct Step {
     pub(super) error: Option<&'static str>,
     /// The action that the audit trail must have once more.
     pub(super) recorded: Option<&'static str>,
-    /// The offset that the consumer group commits afterwards.
+    /// The number of records that the consumer group commits afterwards.
     pub(super) commit: Option<usize>,
     /// What the user does afterwards through MLflow's API.
     pub(super) call: Option<Call>,

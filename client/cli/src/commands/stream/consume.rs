@@ -103,19 +103,36 @@ impl Positions {
     /// Notices new partitions, a rollback, and a new topic of the same name.
     async fn follow_name(&mut self, topics: &Topics, from_beginning: bool) -> weft_kafka::Result<()> {
         let now = topics.open_latest(&self.topic.name).await?;
-        let before = std::mem::replace(&mut self.topic, now);
-        if self.topic.continues(&before) {
+        if now.continues(&self.topic) {
+            self.topic = now;
             return self.refresh().await.and(self.open_others(true).await);
         }
 
-        let is_same = self.topic.is_same_as(&before);
+        let is_same = now.is_same_as(&self.topic);
+        let mut next = Positions { topic: now, only: self.only, open: Vec::new() };
+        next.open_others(true).await?;
+
+        let goes_on = is_same && !from_beginning;
+        if goes_on {
+            next.resume_from(self);
+        }
         output::note(format!(
-            "topic {} was {}: starting again",
-            before.name,
-            if is_same { "rolled back" } else { "replaced" }
+            "topic {} was {}: {}",
+            self.topic.name,
+            if is_same { "rolled back" } else { "replaced" },
+            if goes_on { "going on with its new records" } else { "starting again" }
         ));
-        self.open.clear();
-        self.open_others(from_beginning || !is_same).await
+        *self = next;
+        Ok(())
+    }
+
+    /// A rollback reuses no offset, but a log ends early until a writer has skipped the discarded ones.
+    fn resume_from(&mut self, before: &Positions) {
+        for position in &mut self.open {
+            if let Some(earlier) = before.open.iter().find(|earlier| earlier.partition == position.partition) {
+                position.offset = earlier.offset.min(position.reader.offsets().end);
+            }
+        }
     }
 }
 
