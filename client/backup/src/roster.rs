@@ -275,6 +275,22 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_vote_of_a_killed_command_becomes_the_entry_and_leaves_no_parts() {
+        let repository = in_memory();
+        let vote = Roster { ids: BTreeSet::from(["killed".into()]), ..Roster::default() }.seal(&repository);
+        let parts = ["room", "0.begun", "0.vote"].map(|part| format!("{}.{part}", object(1)));
+        for part in &parts {
+            repository.store.put(part, vec![vote.clone()]).await.unwrap();
+        }
+
+        Roster::settle(&repository.store).await.unwrap();
+        assert_eq!(ids(&repository).await, ["killed"]);
+        for part in &parts {
+            assert!(repository.store.find(part).await.is_err(), "{part}");
+        }
+    }
+
+    #[tokio::test]
     async fn a_manifest_counts_unless_a_prune_has_missed_it() {
         let repository = in_memory();
         let [removed, missed, old, later] = ["a", "b", "c", "d"].map(|digit| digit.repeat(24));

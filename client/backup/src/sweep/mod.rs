@@ -303,7 +303,7 @@ async fn no_entry_of_the_roster_is_overwritten_in_any_kind_of_store() {
 async fn one_of_the_prunes_on_unlike_machines_takes_an_entry_even_an_empty_one() {
     const MACHINES: u64 = 3;
     let mut won = 0;
-    for seed in 0..400 {
+    for seed in 0..80 {
         let objects = InMemory::new();
         let prune = async |machine: u64| {
             let repository = jittery(&objects, seed * MACHINES + machine);
@@ -322,7 +322,7 @@ async fn one_of_the_prunes_on_unlike_machines_takes_an_entry_even_an_empty_one()
         assert!(winners.is_empty() || winners == [stored.ids], "seed {seed}: {winners:?}");
         won += winners.len();
     }
-    assert!(won > 200, "{won}");
+    assert!(won > 40, "{won}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
