@@ -104,25 +104,28 @@ pub async fn trace(fs: &Fs, reference: &Reference, downstream: bool) -> Result<L
 
 /// Where a release's inputs and environment are now, for those that are no longer where its manifest says. A release
 /// is given as `PATH@VERSION`, and files by their path in the snapshot.
+///
+/// It reads no input, so it leaves no denial in the audit trail. That needs the identities in the manifest.
 pub async fn moved_inputs(fs: &Fs, release: &Release) -> Result<BTreeMap<String, String>> {
     let (_, provenance) = Info::read_with_provenance(fs, &release.directory()).await?;
     let identities = &provenance.identities;
-    let mut search = Search::new(fs, release.clone(), false);
 
     let mut moved = BTreeMap::new();
     for id in release.info.dependencies() {
-        moved.insert(id.to_string(), search.add_input(id, identities.release(id), release).await?);
+        if let Some(identity) = identities.release(id)
+            && let Some(path) = whereabouts::moved_release(fs, &id.path, &identity, &release.path).await?
+        {
+            moved.insert(id.to_string(), format!("{path}@{}", id.version));
+        }
     }
     for input in &release.info.inputs {
         let Input::Snapshot { snapshot_path, volume, snapshot, .. } = input else { continue };
         let identity = identities.snapshot(volume, snapshot);
         let files = KeptFiles { path: snapshot_path, volume, snapshot, identity };
-        if let Ok(now) = search.locate_files(&files, release).await? {
+        if let Some(now) = files.moved_to(fs).await? {
             moved.insert(snapshot_path.clone(), now);
         }
     }
-
-    moved.retain(|recorded, now| recorded != now);
     Ok(moved)
 }
 

@@ -300,6 +300,9 @@ impl Resolver<'_> {
         }
 
         let unresolved = self.add_moved(hint).await?;
+        if !self.found.contains(&Dependent::of(hint, State::Published)) && self.may_be_foreign(hint).await? {
+            return Ok(Some(State::Unresolved { why: "a mirror may have brought that path from another site".into() }));
+        }
         if is_found {
             return Ok(unresolved);
         }
@@ -310,6 +313,22 @@ impl Resolver<'_> {
             return Ok(Some(State::Unresolved { why: "that path may hold other releases now".into() }));
         }
         Ok(unresolved)
+    }
+
+    /// Whether a hint is only a link, in a space that has been a mirror's destination. The ledgers here prove nothing
+    /// about a path of another site.
+    async fn may_be_foreign(&self, hint: &Hint) -> Result<bool> {
+        if self.hints.indexed.contains(&hint.to_string()) {
+            return Ok(false);
+        }
+
+        for volume in self.volumes.of(&[self.wanted.ledger.volume.info().space]).await? {
+            let state = permitted(volume.mirror_state(self.fs.cred()).await.at(&volume.info().name))?;
+            if state.is_some_and(|state| state.target.is_some()) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// A mirror reports the releases at its site. One that a subscription shows here is named by that path instead.

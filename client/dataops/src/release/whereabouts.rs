@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use futures::future::BoxFuture;
 use weft_client::fs::Fs;
-use weft_client::{Flags, Ino, SpaceId, Volume, site};
+use weft_client::{Flags, Ino, Refusal, SpaceId, Volume, site};
 use weft_core::governance::hints::ReleaseIdentity;
 use weft_core::mirror::named::superseded_name;
 
@@ -60,7 +60,56 @@ pub(crate) fn ledger_paths<'a>(
     })
 }
 
+/// The path of a release's ledger, if that is no longer `path`. It asks only what is not audited.
+pub(crate) async fn moved_release(
+    fs: &Fs,
+    path: &str,
+    identity: &ReleaseIdentity,
+    near: &str,
+) -> Result<Option<String>> {
+    let near = fs.client().volume_by_id(fs.locate(near).await?.volume.id()).await?;
+    let is_indexed = near.find_directories(fs.cred(), &[Ino::ROOT]).await?.is_some();
+    if !is_indexed || path.contains("/.snapshot/") {
+        return Ok(None);
+    }
+
+    let mut moved = None;
+    for volume in Volumes::fetch(fs).await?.with_ledger(identity, Some(near.info().space)).await? {
+        if !identity::has(fs, &volume, identity.tree).await? {
+            continue;
+        }
+        match locate(fs, DirId::new(volume.id(), identity.ledger.ino)).await? {
+            Location::At(now) if now != path => moved = moved.or(Some(now)),
+            Location::At(_) | Location::Hidden => return Ok(None),
+            _ => {}
+        }
+    }
+    Ok(moved)
+}
+
 impl KeptFiles<'_> {
+    /// Their path, if that is no longer the recorded one. It asks only the volumes that this user may list.
+    pub(crate) async fn moved_to(&self, fs: &Fs) -> Result<Option<String>> {
+        let Some(identity) = self.identity else { return Ok(None) };
+        let volumes = Volumes::fetch(fs).await?;
+
+        let mut moved = None;
+        for volume in volumes.of(&[identity.space]).await? {
+            if !may_list(fs, &volume).await? {
+                continue;
+            }
+            match self.find_among(fs, &[volume]).await? {
+                Some(now) if now == self.path => return Ok(None),
+                now => moved = moved.or(now),
+            }
+        }
+
+        if moved.is_none() {
+            moved = self.find_among(fs, &volumes.outside(&[identity.space]).await?).await?;
+        }
+        Ok(moved.filter(|now| now != self.path))
+    }
+
     /// The path at which they can be read. `near` is the path of the release that names them.
     pub(crate) fn find<'a>(&'a self, fs: &'a Fs, near: &'a str) -> BoxFuture<'a, Result<Option<String>>> {
         Box::pin(async move {
@@ -146,8 +195,7 @@ impl Volumes {
             }
 
             let volume = self.fs.client().volume_by_id(other.id).await?;
-            let root = visible(volume.inspect(self.fs.cred(), vec![Ino::ROOT]).await.at(&other.name))?;
-            if root.is_some_and(|root| root.iter().flatten().any(|root| root.readable)) {
+            if may_list(&self.fs, &volume).await? {
                 found.push(volume);
             }
         }
@@ -199,6 +247,15 @@ async fn ledgers_ending_like(fs: &Fs, volumes: &[Volume], earlier: &str) -> Resu
         }
     }
     Ok(found)
+}
+
+async fn may_list(fs: &Fs, volume: &Volume) -> Result<bool> {
+    let root = match volume.inspect(fs.cred(), vec![Ino::ROOT]).await {
+        // Below feature level 4 nothing is audited.
+        Err(weft_client::Error::Refused(Refusal::UpgradeRequired { .. })) => return Ok(true),
+        inspected => visible(inspected.at(&volume.info().name))?,
+    };
+    Ok(root.is_some_and(|root| root.iter().flatten().any(|root| root.readable)))
 }
 
 async fn top_of(fs: &Fs, volume: &Volume) -> Result<Option<String>> {

@@ -197,6 +197,13 @@ fn a_release_at_a_mirror_keeps_its_input_at_the_source() {
     south.run("weft mirror change copy --continuous; weft mirror status copy --wait");
     south.fails("weft cat /copy/d/2/f", "no such");
 
+    // The path that an earlier client has registered at the source is not the one that was retired here.
+    north.run("weft dataset publish f /v/d");
+    let link = async { connect(&source).await.symlink("/m@1", "/v/d/.dependents/3-earlier").await.unwrap() };
+    tokio::runtime::Runtime::new().unwrap().block_on(link);
+    wait_for("the link", || south.run("weft ls /copy/d/.dependents").contains("3-earlier"));
+    assert_eq!(downstream(&south, "/copy/d@3"), ["/m@1?"]);
+
     a_reversal_keeps_inputs(&north, &south);
 }
 

@@ -239,4 +239,17 @@ fn a_user_publishes_and_pins_without_owning_the_data() {
     ada.run("weft model retire /shared/m@2");
     assert_eq!(shell.json("weft volume info v0 --json")["used"]["pins"], json!([]));
     shell.run("weft volume delete v0 --yes");
+
+    // Showing a release is no attempt to read its inputs. The last denial marks the end of the trail.
+    shell.run(
+        "weft mkdir /data/secret; weft put f /data/secret/f; weft dataset publish f /data/secret/d
+        weft model publish f /models/open --input /data/secret/d@1 --input /data/secret/f
+        weft policy create closed --read r:admin --write r:admin
+        for path in /data/secret /v/closed; do weft policy attach closed $path; done",
+    );
+    assert!(!ada.run("weft model show /models/open 2>&1").contains("warning"));
+    ada.fails("weft ls /v/closed", "permission denied");
+    weft_tests::wait_for("the denial", || shell.run("weft audit --denied").contains("/v/closed"));
+    let trail = shell.run("weft audit --denied");
+    assert!(!trail.contains("secret"), "{trail}");
 }
