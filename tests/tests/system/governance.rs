@@ -10,6 +10,7 @@ use weft_client::fs::Fs;
 use weft_client::{Connector, Cred, Ino, Name, process_cred};
 use weft_core::access::principal::NOBODY;
 use weft_dataops::locate::{DirId, Doubt, Location, locate};
+use weft_dataops::release::{Kind, PublishOptions, Releases, Source};
 use weft_tests::{Cluster, Shell, guide_code, wait_for};
 
 use crate::mirrors::trust;
@@ -284,6 +285,7 @@ fn a_tenant_shares_its_quota_and_is_delayed_by_its_limits() {
     let usage = lena.json("weft tenant usage lab --json");
     assert_eq!((&usage["used_bytes"], &usage["allocated_bytes"]), (&json!(6 << 20), &json!(10 << 20)));
     lena.run("weft snapshot create b@s; weft snapshot rollback b@s --keep b0; echo x | weft put - /b/g");
+    assert_eq!(lena.json("weft tenant usage lab --json")["allocated_bytes"], 10 << 20, "b0 has no share");
     user(&admin, "lars", "--tenant lab").fails("weft volume delete c --yes", "admin");
     lena.run("weft ls /c");
     admin.fails("weft tenant delete lab", "has volumes or users");
@@ -313,6 +315,20 @@ async fn the_root_of_a_tenant_is_root_only_in_its_volumes() {
     for (dir, owner) in [("/own/dir", 0), ("/shared/open/dir", NOBODY)] {
         lena.create_dir_all(dir).await.unwrap();
         assert_eq!(lena.metadata(dir).await.unwrap().uid, owner, "{dir}");
+    }
+
+    // Its pins have another uid in each volume, and end with the release wherever that is.
+    lena.write("/own/f", "x").await.unwrap();
+    let models = Releases::new(lena, Kind::Model);
+    let source = Source::Cluster("/own/f".into());
+    let inputs = vec!["/shared/f".into(), "/own/f".into()];
+    let options = PublishOptions { inputs, ..Default::default() };
+    let pins = || admin.run("weft snapshot list shared; weft snapshot list own").matches("@pin-").count();
+    for path in ["/own/m", "/shared/open/m"] {
+        models.publish(&source, path, &options).await.unwrap();
+        assert_eq!(pins(), 2, "{path}");
+        admin.run(&format!("weft model retire {path}@1"));
+        assert_eq!(pins(), 0, "{path}");
     }
 }
 

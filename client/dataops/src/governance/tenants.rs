@@ -48,7 +48,7 @@ pub struct VolumeUsage {
     pub used_bytes: u64,
     /// Its inodes.
     pub files: u64,
-    /// Its hard quota.
+    /// Its hard quota. It is 0 while the volume lacks a share of its tenant's quota, and so takes no data.
     pub quota_bytes: Option<u64>,
 }
 
@@ -104,13 +104,15 @@ impl Names {
 
 /// The usage of a tenant's volumes.
 pub async fn usage(client: &Client, tenant: TenantInfo) -> Result<TenantUsage> {
+    let rules = client.governance().await?.rules;
     let mut volumes = Vec::new();
     for volume in client.volumes().await? {
         if volume.tenant.0 == tenant.id && volume.is_live() {
             let live = client.volume_by_id(volume.id).await?.usage().await?.live;
             let used_bytes = live.bytes;
             let files = live.inodes;
-            let quota_bytes = limit(live.max_bytes);
+            let lacks_share = tenant.bytes.is_some() && rules.allocation(volume.id).is_none();
+            let quota_bytes = if lacks_share { Some(0) } else { limit(live.max_bytes) };
             volumes.push(VolumeUsage { name: volume.name, used_bytes, files, quota_bytes });
         }
     }

@@ -16,7 +16,7 @@ use super::{Content, Details, Info, Input, Kind, Provenance, PublishOptions, Pub
 use super::{Release, Releases, Source, alias, inputs, manifest, tree, whereabouts};
 use crate::error::{At, Error, Result, optional, visible};
 use crate::governance::policies;
-use crate::{env, mount, path};
+use crate::{env, kept_paths, mount, path, random};
 
 /// How a source becomes a version. See [`Releases::with_packaging`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -113,6 +113,7 @@ impl Releases {
     /// A new path that is really one on a mount would be created, whole, in the cluster.
     async fn check_target(&self, given: &str) -> Result<String> {
         let path = check_path(given)?;
+        Box::pin(kept_paths::check(&self.fs, &path)).await?;
         if given.starts_with("weft:") || self.fs.try_exists(path::join(path::split(&path).0, "")).await? {
             return Ok(path);
         }
@@ -171,13 +172,13 @@ impl Releases {
             }
 
             let uid = self.fs.client().effective_cred(self.fs.cred())?.uid;
-            let pin = inputs::new_pin_name(uid);
+            let pin_id = random::unique();
             let mut inputs = Vec::new();
             let mut provenance = Provenance::default();
             for given in &options.inputs {
                 match inputs::is_uri(given) {
                     true => add_new(&mut provenance.external_inputs, given.clone()),
-                    false => add_new(&mut inputs, inputs::resolve(&self.fs, given, &pin).await?),
+                    false => add_new(&mut inputs, inputs::resolve(&self.fs, given, pin_id).await?),
                 }
             }
 

@@ -12,7 +12,7 @@ use weft_client::{Attr, Cred, Dirent, Flags, Found, Ino, Kind, Refusal, Snapshot
 use weft_core::governance::hints::{Birth, ReleaseIdentity};
 
 use super::identity::SnapshotIdentity;
-use super::inputs::{parse_pin, snapshots};
+use super::inputs::{is_pin_of, parse_pin, snapshots};
 use super::{Info, MANIFEST};
 use crate::error::{At, Result, optional};
 use crate::path::name;
@@ -146,11 +146,10 @@ impl Walk<'_> {
                 }
             }
 
-            // A manifest that names another user's pin is forged.
-            let Some((_, id)) = parse_pin(snapshot).filter(|(uid, _)| *uid == tree.uid) else { continue };
+            let Some((uid, id)) = parse_pin(snapshot).filter(|(uid, _)| is_pin_of(tree.uid, *uid)) else { continue };
             let Some(volumes) = self.pins.get(snapshot) else { continue };
             for (pinned, _) in volumes {
-                match pinned.hold_pin(&publisher, id, holder).await {
+                match pinned.hold_pin(&Cred { uid, ..publisher.clone() }, id, holder).await {
                     // It has a holder, such as the same version in a clone's origin.
                     Err(weft_client::Error::Refused(Refusal::InUse { .. })) => {}
                     held => held.at(snapshot)?,

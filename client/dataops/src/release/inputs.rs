@@ -7,14 +7,15 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use weft_client::fs::Fs;
-use weft_client::{Flags, Ino};
+use weft_client::{Flags, Ino, Volume, Whoami};
+use weft_core::access::principal::NOBODY;
 use weft_core::namespace::snapshot::pin_name;
 
 use super::ledger::Ledger;
 use super::{Info, Kind, Ref, Reference};
 use crate::error::{At, Error, Result, optional};
+use crate::mount;
 use crate::path::{self, split};
-use crate::{mount, random};
 
 /// One version, identified for good.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,13 +82,13 @@ pub(super) fn password_warning(uri: &str) -> Option<String> {
 }
 
 /// Finds what `--input` names, in the cluster or else on a mount. A snapshot is only named here; `pins::take` takes it.
-pub(super) async fn resolve(fs: &Fs, given: &str, pin_name: &str) -> Result<Input> {
+pub(super) async fn resolve(fs: &Fs, given: &str, pin_id: u64) -> Result<Input> {
     if given.starts_with("weft:") {
-        return resolve_in_cluster(fs, given, pin_name).await;
+        return resolve_in_cluster(fs, given, pin_id).await;
     }
     let mut missing = Error::NotFound(format!("the input {given} exists neither in the cluster nor on a mount"));
     if given.starts_with('/') {
-        match resolve_in_cluster(fs, given, pin_name).await {
+        match resolve_in_cluster(fs, given, pin_id).await {
             Err(error) if error.is_gone() => missing = error,
             found => return found,
         }
@@ -104,7 +105,7 @@ pub(super) async fn resolve(fs: &Fs, given: &str, pin_name: &str) -> Result<Inpu
     }
 
     match mount::cluster_path(fs, local.as_ref()).await? {
-        Some(path) => resolve_in_cluster(fs, &(path + &at), pin_name).await,
+        Some(path) => resolve_in_cluster(fs, &(path + &at), pin_id).await,
         None if !at.is_empty() => Err(missing),
         None => Err(Error::NotFound(format!(
             "the input {given} does not exist in the cluster, only on this machine: publish it as a dataset, or record it as a file:// URI"
@@ -112,7 +113,7 @@ pub(super) async fn resolve(fs: &Fs, given: &str, pin_name: &str) -> Result<Inpu
     }
 }
 
-async fn resolve_in_cluster(fs: &Fs, given: &str, pin_name: &str) -> Result<Input> {
+async fn resolve_in_cluster(fs: &Fs, given: &str, pin_id: u64) -> Result<Input> {
     let given = path::normalize(given)?;
     let Some(path) = optional(path::canonicalize(fs, &given).await)? else {
         if !split(&given).1.contains('@') {
@@ -140,8 +141,9 @@ async fn resolve_in_cluster(fs: &Fs, given: &str, pin_name: &str) -> Result<Inpu
 
     let volume = root.info().name.clone();
     if root.is_live() {
-        let snapshot_path = path::normalize(&format!("{dir}/.snapshot/{pin_name}/{}", &path[dir.len()..]))?;
-        return Ok(Input::Snapshot { path, snapshot_path, volume, snapshot: pin_name.into() });
+        let snapshot = pin_name(uid_in(fs, &root).await?, pin_id).to_string();
+        let snapshot_path = path::normalize(&format!("{dir}/.snapshot/{snapshot}/{}", &path[dir.len()..]))?;
+        return Ok(Input::Snapshot { path, snapshot_path, volume, snapshot });
     }
 
     match split(dir).1 {
@@ -156,9 +158,22 @@ async fn release(fs: &Fs, path: &str, at: &Ref) -> Result<Input> {
     Ok(Input::Release(Ledger::open(fs, path).await?.release(at).await?.id()))
 }
 
-/// A new name for the snapshots of one publication.
-pub(super) fn new_pin_name(uid: u32) -> String {
-    pin_name(uid, random::unique()).to_string()
+/// The uid that the servers use for this user in a volume. They squash a tenant's root outside its tenant.
+async fn uid_in(fs: &Fs, volume: &Volume) -> Result<u32> {
+    let uid = fs.client().effective_cred(fs.cred())?.uid;
+    if uid == 0
+        && let Whoami::User(user) = fs.client().whoami().await?
+        && user.tenant.0 != 0
+        && user.tenant != volume.info().tenant
+    {
+        return Ok(NOBODY);
+    }
+    Ok(uid)
+}
+
+/// Whether the owner of a tree can have taken a pin of `uid`. A manifest that names another user's pin is forged.
+pub(super) fn is_pin_of(owner: u32, uid: u32) -> bool {
+    uid == owner || (owner == 0 && uid == NOBODY)
 }
 
 pub(super) fn parse_pin(snapshot: &str) -> Option<(u32, u64)> {

@@ -19,7 +19,7 @@ use super::reference::{LATEST, parse_version};
 use super::{Erasure, Info, Kind, Ref, Release};
 use crate::error::{At, Error, Result, optional};
 use crate::path::{self, join, name};
-use crate::random;
+use crate::{kept_paths, random};
 
 /// Holds the trees that are being published or removed, and the files of annotations.
 pub(super) const STAGING: &str = ".staging";
@@ -388,6 +388,7 @@ async fn wait_for_deletion(fs: &Fs, path: &str, kind: Kind) -> Result<()> {
 }
 
 async fn begin(fs: &Fs, path: &str, note: String) -> Result<()> {
+    Box::pin(kept_paths::check(fs, path)).await?;
     fs.create_dir_all(path).await?;
     let mut entries = fs.read_dir(path).await?;
     while let Some(entry) = entries.try_next().await? {

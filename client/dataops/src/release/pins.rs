@@ -6,11 +6,12 @@ use futures::StreamExt;
 use futures::future::LocalBoxFuture;
 use weft_client::fs::{Fs, WalkOptions};
 use weft_client::{Refusal, Snapshot, Volume};
+use weft_core::access::principal::NOBODY;
 use weft_core::governance::hints::Birth;
 
 use super::Input;
 use super::identity::Identities;
-use super::inputs::{parse_pin, snapshots};
+use super::inputs::{is_pin_of, parse_pin, snapshots};
 use super::ledger::Ledger;
 use super::staging::Staged;
 use super::whereabouts::Volumes;
@@ -149,14 +150,27 @@ pub(super) async fn end(ledger: &Ledger, inputs: &[Input], identities: &Identiti
 
     let mut warnings = Vec::new();
     for (volume, snapshot) in snapshots(inputs) {
-        // A manifest that names another user's pin is forged.
-        let Some((uid, id)) = parse_pin(snapshot).filter(|(uid, _)| *uid == owner) else { continue };
+        let Some((uid, id)) = parse_pin(snapshot) else { continue };
+        // A tenant's root has such a tree in a shared volume. Any user can forge one, so the servers must confirm it.
+        let is_squashed = owner == NOBODY && uid == 0;
+        if !is_pin_of(owner, uid) && !is_squashed {
+            continue;
+        }
+
         let mut spaces = volumes.spaces_of_snapshot(volume, identities.snapshot(volume, snapshot));
         let deleted = volumes.all.iter().find(|each| each.is_retained() && spaces.first() == Some(&each.space));
         // A mirror may have brought both the release and its pin.
         spaces.push(ledger.volume.info().space);
 
-        let why = match unpin(&ledger.fs, &volumes.of(&spaces).await?, uid, id).await.at(volume)? {
+        let candidates = volumes.of(&spaces).await?;
+        let unpinned = if is_squashed && may_be_needed(&ledger.fs, &candidates, snapshot).await? {
+            Unpinned::Unproven
+        } else {
+            unpin(&ledger.fs, &candidates, uid, id).await.at(volume)?
+        };
+
+        let why = match unpinned {
+            Unpinned::Unproven => "it may be of another release".into(),
             Unpinned::Done => continue,
             Unpinned::Refused(refusal) => refusal.to_string(),
             Unpinned::NotFound => match deleted {
@@ -174,6 +188,22 @@ enum Unpinned {
     Done,
     Refused(Refusal),
     NotFound,
+    Unproven,
+}
+
+/// False if the servers know that a pin's release is gone, or if no volume has the pin.
+async fn may_be_needed(fs: &Fs, volumes: &[Volume], pin: &str) -> Result<bool> {
+    for volume in volumes {
+        let found = match volume.snapshot(fs.cred(), name(pin)?).await.at(pin) {
+            Err(error) if error.is_absent() => continue,
+            Err(error) if error.is_denied() => return Ok(true),
+            found => found?,
+        };
+        if volume.keeps_inputs(fs.cred(), &found).await.at(pin)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Deletes a pin in the volume that has it, which after a rollback is the kept one.
