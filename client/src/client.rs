@@ -408,7 +408,7 @@ impl Client {
         }
     }
 
-    fn make_volume(&self, info: &site::Volume) -> Volume {
+    pub(crate) fn make_volume(&self, info: &site::Volume) -> Volume {
         Volume { client: self.clone(), info: Arc::new(info.clone()), state: HandleState::Live, fencing: Fencing::Off }
     }
 }

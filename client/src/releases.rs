@@ -89,6 +89,28 @@ impl Client {
             Err(error) => Err(error),
         }
     }
+
+    /// Whether a volume may have a release that was once `path@version`, and has an input with this digest. The volume
+    /// may be deleted but kept, or closed to the caller. True if the cluster is too old to tell.
+    ///
+    /// # Errors
+    /// The volume's group is unavailable.
+    pub async fn may_have_dependent(
+        &self,
+        cred: &Cred,
+        volume: &crate::site::Volume,
+        path: &str,
+        version: u64,
+        digest: Option<&str>,
+    ) -> Result<bool> {
+        let ask = VolumeAsk::MayHaveDependent { path: path.into(), version, digest: digest.map(String::from) };
+        match self.make_volume(volume).ask(cred, ask).await {
+            Ok(GovernAnswer::MayHaveDependent(may)) => Ok(may),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
 }
 
 impl Volume {

@@ -4,7 +4,7 @@ use weft_core::access::guard::{self, Target};
 use weft_core::entry::{Command, Cred};
 use weft_core::governance::hints::Birth;
 use weft_core::governance::holds::{self, RemoteDependent};
-use weft_core::governance::{Change, GovernAnswer, GovernAsk};
+use weft_core::governance::{Change, GovernAnswer, GovernAsk, governs};
 use weft_core::ids::{Ino, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::name::Name;
@@ -17,6 +17,9 @@ use super::leader::malformed;
 use super::{Request, ask_as_node};
 use crate::meta::Group;
 use crate::site::service::SiteService;
+
+/// No hint in the index is longer.
+const MAX_PATH_BYTES: usize = 8 << 10;
 
 /// See [`holds::remote_dependents`].
 pub(crate) async fn remote_dependents(
@@ -81,6 +84,24 @@ impl Request<'_> {
             hints.extend(remote.iter().map(|(site, dependent)| dependent.hint(site).to_string()));
         }
         Ok(hints)
+    }
+
+    /// It needs no permission, so it searches manifests only for a whole digest.
+    pub(super) async fn may_have_dependent(
+        &self,
+        group: &Group,
+        path: &str,
+        version: u64,
+        digest: Option<&str>,
+    ) -> Result<bool, Refusal> {
+        let may_ask = match digest {
+            Some(digest) => digest.strip_prefix("sha256:").is_some_and(|hash| hash.len() == 64),
+            None => self.enforcer.key_store.is_none() || governs(self.user, self.tenant()),
+        };
+        if !may_ask || path.len() > MAX_PATH_BYTES {
+            return Ok(true);
+        }
+        group.read(|view| guard::may_have_dependent(view, self.volume, path, version, digest)).await
     }
 
     /// Sends a mirror's dependents to its source now. A failure is final for the caller, since the mirror tries again.

@@ -23,7 +23,7 @@ use crate::meta::Group;
 const MAX_INSPECTED: usize = 1024;
 
 impl Enforcer {
-    /// The leader of the system group asks this before it deletes a volume.
+    /// The leader of the system group asks this before it deletes or replaces a volume.
     pub(crate) async fn answer_node(
         &self,
         group: &Group,
@@ -33,6 +33,14 @@ impl Enforcer {
         match VolumeAsk::decode(ask).map_err(malformed)? {
             VolumeAsk::KeepsInputs(epoch) => {
                 Box::pin(self.keeps_inputs(group, volume, epoch)).await.map(GovernAnswer::KeepsInputs)
+            }
+            VolumeAsk::MayHaveDependent { path, version, digest } => {
+                let search =
+                    |view: &dyn View| guard::may_have_dependent(view, volume, &path, version, digest.as_deref());
+                group.read(search).await.map(GovernAnswer::MayHaveDependent)
+            }
+            VolumeAsk::FindJunctions(slots) => {
+                group.read(|view| guard::Junctions::in_volume(view, volume, &slots)).await.map(GovernAnswer::Junctions)
             }
             _ => Err(Refusal::NotServed { what: "governance, to a node".into() }),
         }
@@ -72,6 +80,10 @@ impl Request<'_> {
             }
             VolumeAsk::Dependents(dir) => {
                 Box::pin(self.dependents(group, cred, dir)).await.map(GovernAnswer::Dependents)
+            }
+            VolumeAsk::MayHaveDependent { path, version, digest } => {
+                let may = Box::pin(self.may_have_dependent(group, &path, version, digest.as_deref())).await?;
+                Ok(GovernAnswer::MayHaveDependent(may))
             }
             VolumeAsk::RegisterAtSource(dir) => {
                 Box::pin(self.register_at_source(group, cred, dir)).await.map(|()| GovernAnswer::Done)

@@ -154,6 +154,10 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
         GovernAsk::RemoteDependents { volume, dir } => {
             holds::remote_dependents(view, volume, dir).map(GovernAnswer::RemoteDependents)
         }
+        GovernAsk::ReceivedProtections { .. } if caller.is_some() => return Err(Refusal::Denied),
+        GovernAsk::ReceivedProtections { slot, token } => {
+            protection::received(view, slot, token).map(GovernAnswer::Protections)
+        }
         GovernAsk::Protections { slot, .. }
             if caller.as_ref().is_some_and(|user| !governs_slot(leader, user, slot)) =>
         {

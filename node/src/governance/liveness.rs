@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use weft_core::governance::hints::{Birth, ReleaseIdentity};
+use weft_core::governance::{GovernAnswer, VolumeAsk};
 use weft_core::ids::Ino;
 use weft_core::name::Name;
 use weft_core::namespace::flags::Flags;
@@ -14,7 +15,7 @@ use weft_core::refusal::Refusal;
 use weft_core::site::{MapIndex, ROOT_VOLUME, Volume};
 use weft_core::storage::StorageAsk;
 
-use crate::site::query::query;
+use crate::site::query::{guard, query};
 use crate::site::service::SiteService;
 use crate::storage::{CALL_TIMEOUT, Storage};
 
@@ -57,9 +58,8 @@ impl<'a> Liveness<'a> {
         Ok(can_ask_all && self.volume_with(release).await?.is_none())
     }
 
-    /// For a release of which only the path is known: whether a ledger is there, and no ledger that may have had the
-    /// path has the version.
-    pub(crate) async fn is_gone_from(&self, path: &str, version: u64) -> Result<bool, Refusal> {
+    /// Whether a ledger is at a path.
+    pub(crate) async fn is_ledger(&self, path: &str) -> Result<bool, Refusal> {
         let Some(mut volume) = self.map.volume_named(ROOT_VOLUME) else { return Ok(false) };
         let mut dir = Ino::ROOT;
         for name in path.split('/').skip(1) {
@@ -76,18 +76,28 @@ impl<'a> Liveness<'a> {
             }
         }
 
-        let is_ledger = self.attr(volume, dir).await?.is_some_and(|dir| dir.flags().has(Flags::LEDGER));
-        let number = Name::parse(version.to_string())?;
-        if !is_ledger || self.lookup(volume, dir, number.clone()).await?.is_some() {
-            return Ok(false);
-        }
+        Ok(self.attr(volume, dir).await?.is_some_and(|dir| dir.flags().has(Flags::LEDGER)))
+    }
 
+    /// For a release of which only the path is known: whether no ledger that may have had the path has the version.
+    pub(crate) async fn is_gone_from(&self, path: &str, version: u64) -> Result<bool, Refusal> {
+        let number = Name::parse(version.to_string())?;
         for (volume, ledger) in self.former_ledgers(path).await? {
             if self.lookup(&volume, ledger, number.clone()).await?.is_some() {
                 return Ok(false);
             }
         }
-        Ok(!self.map.volumes.iter().any(Volume::is_retained))
+
+        let ask = VolumeAsk::MayHaveDependent { path: path.into(), version, digest: None };
+        for volume in &self.map.volumes {
+            if volume.is_retained() {
+                let answer = tokio::time::timeout(CALL_TIMEOUT, guard(&self.site.leader, volume, &ask)).await;
+                if !matches!(answer, Ok(Ok(GovernAnswer::MayHaveDependent(false)))) {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
     }
 
     /// The ledgers that may have had a path. A ledger cannot move within its volume, so its path there is a suffix.
@@ -99,11 +109,12 @@ impl<'a> Liveness<'a> {
         let names: Vec<&str> = path.split('/').skip(1).collect();
         let mut found = Vec::new();
         for volume in &self.map.volumes {
-            if !volume.is_live() || volume.name == ROOT_VOLUME {
+            if !volume.is_live() {
                 continue;
             }
             let Some(root) = self.attr(volume, Ino::ROOT).await? else { continue };
-            for start in 0..=names.len() {
+            let last_start = if volume.name == ROOT_VOLUME { 0 } else { names.len() };
+            for start in 0..=last_start {
                 let ledger = self.ledger_below(volume, root.clone(), &names[start..]).await?;
                 found.extend(ledger.map(|ledger| (volume.clone(), ledger)));
             }

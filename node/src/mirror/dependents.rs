@@ -267,8 +267,15 @@ pub(super) async fn first_existing<'a>(
             return Some(hint);
         }
     }
+
+    // Several releases may have registered one path, so an identity beside it does not replace the search.
+    for hint in hints {
+        if hint.kind == HintKind::Path && liveness.is_gone_from(&hint.path, hint.version).await != Ok(true) {
+            return Some(hint);
+        }
+    }
     for hint in hints::unidentified(hints) {
-        if !matches!(liveness.is_gone_from(&hint.path, hint.version).await, Ok(true)) {
+        if liveness.is_ledger(&hint.path).await != Ok(true) {
             return Some(hint);
         }
     }

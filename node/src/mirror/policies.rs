@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weft_core::access::guard::{self, Edit, Mirrored};
 use weft_core::governance::protection::Protection;
-use weft_core::governance::{Change, GovernAsk};
+use weft_core::governance::{Change, GovernAnswer, GovernAsk};
 use weft_core::ids::VolumeId;
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::frame::{MirrorResponse, Offered};
@@ -65,6 +65,7 @@ impl Mirrors {
         &self,
         group: &Group,
         volume: VolumeId,
+        token: u64,
         source: Governance,
         is_new: bool,
     ) -> Result<(), Refusal> {
@@ -84,17 +85,35 @@ impl Mirrors {
             }
         }
 
-        if let Some(theirs) = source.protections.filter(|_| self.site.key_store.is_some())
-            && let Some(slot) = self.map.get().volume(volume).map(|volume| volume.slot)
-            && protections(&self.site, slot, None).await? != theirs
-        {
-            ask_as_node(&self.site, GovernAsk::Change(Change::ProtectMirror { volume, protections: theirs })).await?;
+        if let Some(theirs) = source.protections.filter(|_| self.site.key_store.is_some()) {
+            self.protect(group, volume, token, theirs).await?;
         }
 
         match source.policies {
             Some((policies, _)) => rebind(group, &self.map, volume, &Edit::Mirror(policies)).await,
             None => Ok(()),
         }
+    }
+
+    async fn protect(
+        &self,
+        group: &Group,
+        volume: VolumeId,
+        token: u64,
+        theirs: Vec<Protection>,
+    ) -> Result<(), Refusal> {
+        let Some(slot) = self.map.get().volume(volume).map(|volume| volume.slot) else { return Ok(()) };
+        let protections = theirs.clone();
+        let (known, change) = if group.cluster_level() >= FeatureLevel::REFERENCES {
+            (GovernAsk::ReceivedProtections { slot, token }, Change::MergeProtections { volume, token, protections })
+        } else {
+            (GovernAsk::Protections { slot, path: None }, Change::ProtectMirror { volume, protections })
+        };
+
+        if ask_as_node(&self.site, known).await? != GovernAnswer::Protections(theirs) {
+            ask_as_node(&self.site, GovernAsk::Change(change)).await?;
+        }
+        Ok(())
     }
 }
 

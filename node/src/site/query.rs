@@ -38,7 +38,7 @@ pub(crate) async fn query(leader: &ClusterLeader, volume: &Volume, query: &Query
 }
 
 /// As [`query`], for `Meta.Guard`.
-pub(super) async fn guard(leader: &ClusterLeader, volume: &Volume, ask: &VolumeAsk) -> Result<GovernAnswer, Refusal> {
+pub(crate) async fn guard(leader: &ClusterLeader, volume: &Volume, ask: &VolumeAsk) -> Result<GovernAnswer, Refusal> {
     let busy = || Refusal::Busy { retry_after_ms: 200 };
     let map = leader.map();
     let peers = leader.peers.get().ok_or_else(busy)?;

@@ -298,6 +298,11 @@ pub(crate) fn site_protections(slot: SlotId) -> Bytes {
     Key::of(SITE).u8(165).u64(slot.0).u64(0).u8(3).done()
 }
 
+/// The token of the mirror in a slot, and the protected aliases that its source last sent.
+pub(crate) fn site_received_protections(slot: SlotId) -> Bytes {
+    Key::of(SITE).u8(165).u64(slot.0).u64(0).u8(9).done()
+}
+
 /// A proposal to move a protected alias.
 pub(crate) fn site_proposal(id: u64) -> Bytes {
     Key::of(SITE).u8(167).u64(id).done()

@@ -297,6 +297,7 @@ impl SiteCommand {
             SiteCommand::Govern { change: Change::HoldPin { .. } | Change::SetMirrorDependents { .. }, .. } => {
                 FeatureLevel::REFERENCES
             }
+            SiteCommand::Govern { change: Change::MergeProtections { .. }, .. } => FeatureLevel::REFERENCES,
             SiteCommand::Trash(_) => FeatureLevel::BACKUP,
             SiteCommand::Promotion(_) => FeatureLevel::REFERENCES,
             SiteCommand::AdvanceIds { .. }

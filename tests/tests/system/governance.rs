@@ -419,7 +419,13 @@ fn a_reversal_keeps_unsent_policies(home: &Shell, away: &Shell) {
         "weft policy create pay --read r:admin --write r:admin; weft mkdir /closed
         weft volume create w --at /closed/w; weft mkdir /closed/w/sent; weft policy attach pay /closed/w/sent",
     );
+    let protect =
+        |alias: &str, who: &str| home.run(&format!("weft model protect /closed/w/m {alias} --approvers {who}"));
+    home.run("echo weights >f; weft model publish f /closed/w/m");
+    protect("sent", "g:ops");
     away.run("weft mirror create --from home:w --to w --wait; weft mirror promote w");
+    protect("sent", "g:qa");
+    protect("late", "g:qa");
     home.run("weft mkdir /closed/w/late; echo x | weft put - /closed/w/late/f; weft policy attach pay /closed/w/late");
 
     home.run("weft policy attach pay /closed");
@@ -434,8 +440,11 @@ fn a_reversal_keeps_unsent_policies(home: &Shell, away: &Shell) {
 
     // The source detaches the policies that it knows, and the mirror the others.
     home.fails("weft policy detach pay /closed/w/sent", "mirror");
-    away.run("weft policy detach pay /w/sent");
+    away.run("weft policy detach pay /w/sent; weft model protect /w/m sent --remove");
     home.run("weft mirror status w --wait");
+    let protected = home.run("weft model protect /closed/w/m");
+    assert!(protected.contains("late") && !protected.contains("sent"), "{protected}");
+    assert!(home.run("weft audit --json").contains("in place of `g:qa`"));
     intern.run("weft ls /closed/w/sent");
     intern.fails(&read, "denied");
     home.run("weft policy detach pay /closed/w/late");
@@ -560,4 +569,13 @@ fn a_clone_or_rollback_warns_if_it_is_easier_to_reach_than_its_origin() {
         weft snapshot rollback c@t --keep inside --at /open/c/inside; weft cat /open/c/dir/new/f",
     );
     assert_eq!(admin.run("weft ls /open/c/inside | wc -l; weft ls /open/c | wc -l"), "1\n2");
+
+    // A tenant's administrator cannot carry a junction that it does not see.
+    admin.run("weft tenant create lab; weft tenant create other");
+    let lena = user(&admin, "lena", "--tenant lab --role admin");
+    lena.run("weft volume create own; weft snapshot create own@without");
+    admin.run("weft volume create theirs --tenant other --at /own/theirs; weft snapshot create own@with");
+    lena.fails("weft snapshot rollback own@without --keep own0", "another tenant's volume");
+    lena.run("weft snapshot rollback own@with --keep own0");
+    admin.run("weft ls /own/theirs");
 }

@@ -59,16 +59,6 @@ impl Hints {
         self.linked.get(&hint.release()).is_some_and(|linked| ledger.is_ahead_of(*linked))
     }
 
-    /// Whether a hint's path was registered before any identity beside it, which may then be of another release.
-    pub(super) fn was_alone(&self, hint: &Hint) -> bool {
-        let Some(linked) = self.linked.get(&hint.release()) else { return false };
-        !self.all.iter().any(|other| {
-            matches!(other.kind, HintKind::Identity(_))
-                && (other.version, &other.path) == (hint.version, &hint.path)
-                && self.linked.get(&other.to_string()).is_some_and(|identified| identified <= linked)
-        })
-    }
-
     /// The paths that no identity stands for, each as `PATH@VERSION`. A tree is staged before it registers, so a later
     /// one is of another release.
     pub(super) fn unidentified(&self) -> BTreeSet<String> {

@@ -142,7 +142,11 @@ impl Walk<'_> {
             if parse_pin(snapshot).is_none() {
                 let identity = provenance.identities.snapshot(input_volume, snapshot);
                 for (held, found) in self.named(input_volume, snapshot, identity).await? {
-                    held.hold_snapshot(&publisher, found, Ino::ROOT, holder).await.at(snapshot)?;
+                    match held.hold_snapshot(&publisher, found, Ino::ROOT, holder).await {
+                        // A lazy mirror takes no holds.
+                        Err(weft_client::Error::Refused(Refusal::Mirrored)) => {}
+                        held => _ = held.at(snapshot)?,
+                    }
                 }
             }
 

@@ -10,12 +10,12 @@ use super::erase::permitted;
 use crate::error::{At, Result, optional};
 use crate::path::name;
 
-/// The candidates for one path, outside the root volume, which never moves.
+/// The candidates for one path.
 #[derive(Clone, Default)]
 pub(super) struct FormerLedgers {
     pub(super) found: Vec<(Volume, Ino)>,
-    /// A volume that may have another: it is deleted but kept, or closed to this user.
-    pub(super) unchecked: Option<String>,
+    /// The volumes that may have others: each is deleted but kept, or closed to this user.
+    pub(super) unchecked: Vec<site::Volume>,
 }
 
 impl FormerLedgers {
@@ -23,16 +23,16 @@ impl FormerLedgers {
         let mut former = FormerLedgers::default();
         for info in volumes {
             if info.is_retained() {
-                former.unchecked = Some(info.name.clone());
+                former.unchecked.push(info.clone());
             }
-            if !info.is_live() || info.name == site::ROOT_VOLUME {
+            if !info.is_live() {
                 continue;
             }
 
             let volume = fs.client().volume_by_id(info.id).await?;
             match permitted(ledgers_in(fs, &volume, path).await)?.flatten() {
                 Some(ledgers) => former.found.extend(ledgers.into_iter().map(|ledger| (volume.clone(), ledger))),
-                None => former.unchecked = Some(info.name.clone()),
+                None => former.unchecked.push(info.clone()),
             }
         }
         Ok(former)
@@ -56,7 +56,9 @@ async fn ledgers_in(fs: &Fs, volume: &Volume, path: &str) -> Result<Option<Vec<I
 
     let names: Vec<&str> = path.split('/').skip(1).collect();
     let mut found = Vec::new();
-    for start in 0..=names.len() {
+    // The root volume never moves.
+    let last_start = if volume.info().name == site::ROOT_VOLUME { 0 } else { names.len() };
+    for start in 0..=last_start {
         found.extend(ledger_below(fs, volume, root.clone(), &names[start..]).await?);
     }
     Ok(Some(found))

@@ -19,7 +19,7 @@ use super::reference::{LATEST, parse_version};
 use super::{Erasure, Info, Kind, Ref, Release};
 use crate::error::{At, Error, Result, optional};
 use crate::path::{self, join, name};
-use crate::{kept_paths, random};
+use crate::random;
 
 /// Holds the trees that are being published or removed, and the files of annotations.
 pub(super) const STAGING: &str = ".staging";
@@ -254,6 +254,13 @@ impl Ledger {
         Ok(erased.map(|(event, _)| Erasure { by: event.user, time: event.time }))
     }
 
+    /// When a version was committed, by the cluster's clock.
+    pub(super) async fn published_at(&self, version: u64) -> Result<Option<Timestamp>> {
+        let event = self.publication(version).await?.filter(|event| event.version == Some(version));
+        let Some(event) = event else { return Ok(None) };
+        Ok(Some(self.fs.metadata(record_path(&self.path, event.number)).await?.btime))
+    }
+
     pub(super) async fn was_published(&self, version: u64) -> Result<bool> {
         Ok(self.publication(version).await?.is_some_and(|event| event.version == Some(version)))
     }
@@ -388,7 +395,6 @@ async fn wait_for_deletion(fs: &Fs, path: &str, kind: Kind) -> Result<()> {
 }
 
 async fn begin(fs: &Fs, path: &str, note: String) -> Result<()> {
-    Box::pin(kept_paths::check(fs, path)).await?;
     fs.create_dir_all(path).await?;
     let mut entries = fs.read_dir(path).await?;
     while let Some(entry) = entries.try_next().await? {

@@ -76,7 +76,8 @@ async fn pin(staged: &Staged, volume: &Volume, id: u64, what: &str) -> Result<()
     volume.hold_pin(cred, id, staged.identity().await?).await.at(what)
 }
 
-/// Below feature level 12 it only protects the snapshot, and returns a warning if a mirror may delete it all the same.
+/// In a lazy mirror, and below feature level 12, it only protects the snapshot. It then returns a warning if a mirror may
+/// delete that all the same.
 async fn hold(staged: &Staged, volume: &Volume, snapshot: &Snapshot, input: &str) -> Result<Option<String>> {
     let fs = &staged.ledger.fs;
     let cred = fs.cred();
@@ -84,10 +85,8 @@ async fn hold(staged: &Staged, volume: &Volume, snapshot: &Snapshot, input: &str
 
     let ino = fs.locate(input).await?.found.ino;
     let held = volume.hold_snapshot(cred, snapshot, ino, staged.identity().await?).await;
-    if held.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored)) {
-        return Err(Error::Invalid(format!("a lazy mirror cannot keep the files of the snapshot {shown}: {REMEDY}")));
-    }
-    if held.at(input)? {
+    let is_lazy = held.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored));
+    if !is_lazy && held.at(input)? {
         return Ok(None);
     }
 

@@ -84,8 +84,13 @@ fn kinds(own: ReleaseIdentity, tenant_of_input: TenantId) -> Vec<HintKind> {
     if ![TenantId(0), tenant_of_input].contains(&own.tenant) {
         kinds.push(HintKind::Tenant(own.tenant));
     }
-    kinds.push(HintKind::Path);
+    kinds.push(HintKind::Companion);
     kinds
+}
+
+/// The name of a link that a client adds. The server uses another hash.
+pub(super) fn link_name(version: u64, hint: &str) -> String {
+    format!("{version}-{}", &sha256(hint)[..32])
 }
 
 impl Ledger {
@@ -121,7 +126,7 @@ impl Ledger {
             return Ok(false);
         }
 
-        let link = join(&join(&self.path, DEPENDENTS), format!("{version}-{}", &sha256(&text)[..32]));
+        let link = join(&join(&self.path, DEPENDENTS), link_name(version, &text));
         let Err(error) = self.fs.symlink(&text, link).await else { return Ok(true) };
         match error.kind() {
             ErrorKind::AlreadyExists => Ok(true),

@@ -15,11 +15,13 @@ use super::dependents::{Dependent, Hints, State};
 use super::erase::permitted;
 use super::former::FormerLedgers;
 use super::identity;
-use super::ledger::Ledger;
+use super::ledger::{DEPENDENTS, Ledger};
+use super::register::link_name;
 use super::wanted::{Use, Wanted};
 use super::whereabouts::Volumes;
 use crate::error::{At, Error, Result, optional, visible};
 use crate::locate::{DirId, Location, locate};
+use crate::path::join;
 
 /// What a user is told in place of a path in a tenant that it does not see.
 const HIDDEN_PATH: &str = "/(another tenant)";
@@ -67,7 +69,7 @@ pub(super) fn dependents<'a>(wanted: &'a Wanted<'a>, staging: Staging) -> BoxFut
                 }
                 HintKind::Identity(identity) => identity.tenant,
                 HintKind::Tenant(tenant) => *tenant,
-                HintKind::Path | HintKind::Subscribed(_) | HintKind::Remote(_) => continue,
+                HintKind::Path | HintKind::Companion | HintKind::Subscribed(_) | HintKind::Remote(_) => continue,
             };
 
             if !resolver.sees(tenant).await? {
@@ -86,6 +88,7 @@ pub(super) fn dependents<'a>(wanted: &'a Wanted<'a>, staging: Staging) -> BoxFut
                 HintKind::Path if hidden.contains(&hint.release()) => {}
                 HintKind::Path if unidentified.contains(&hint.release()) => resolver.follow_path(hint).await?,
                 HintKind::Path => resolver.check_path(hint).await?,
+                HintKind::Companion if !hidden.contains(&hint.release()) => resolver.check_companion(hint).await?,
                 _ => {}
             }
         }
@@ -219,8 +222,8 @@ impl Resolver<'_> {
         Ok(())
     }
 
-    /// For a path that has an identity beside it. An earlier client may have registered the same path and number.
-    async fn check_path(&mut self, hint: &Hint) -> Result<()> {
+    /// A copy of the release may be at its path in another space, as after a restore.
+    async fn check_companion(&mut self, hint: &Hint) -> Result<()> {
         let dependent = Dependent::of(hint, State::Published);
         if !self.found.contains(&dependent)
             && let Some(dir) = visible(self.fs.locate(&hint.path).await.map_err(Error::from))?
@@ -229,10 +232,13 @@ impl Resolver<'_> {
         {
             self.found.insert(dependent);
         }
-        if self.hints.was_alone(hint) {
-            // The identity has resolved the hint, so only a release that is found counts as well.
-            self.add_moved(hint).await?;
-        }
+        Ok(())
+    }
+
+    /// For a path that has an identity beside it. Other releases may have registered the same path and number.
+    async fn check_path(&mut self, hint: &Hint) -> Result<()> {
+        let unresolved = self.add_moved(hint).await?;
+        self.found.extend(unresolved.map(|state| Dependent::of(hint, state)));
         Ok(())
     }
 
@@ -248,15 +254,24 @@ impl Resolver<'_> {
         for (volume, ledger) in found {
             match self.wanted.use_by_version(&volume, ledger, hint.version).await? {
                 Use::ThisCopy => self.add(hint, &volume, ledger).await?,
-                Use::Unreadable => unchecked = Some(volume.info().name.clone()),
+                Use::Unreadable => unchecked.push(volume.info().clone()),
                 Use::Gone | Use::Unrelated | Use::OtherCopy => {}
             }
         }
 
-        let Some(volume) = unchecked else { return Ok(None) };
-        let why = format!("it may have moved with volume {volume}, which is deleted or closed to you");
-        let is_listed = self.found.contains(&Dependent::of(hint, State::Published));
-        Ok((!is_listed).then_some(State::Unresolved { why }))
+        if self.found.contains(&Dependent::of(hint, State::Published)) {
+            return Ok(None);
+        }
+        for volume in unchecked {
+            let name = &volume.name;
+            let digest = self.wanted.digest.as_deref();
+            let asked = self.fs.client().may_have_dependent(self.fs.cred(), &volume, &hint.path, hint.version, digest);
+            if asked.await.at(name)? {
+                let why = format!("it may have moved with volume {name}, which is deleted or closed to you");
+                return Ok(Some(State::Unresolved { why }));
+            }
+        }
+        Ok(None)
     }
 
     async fn follow_path(&mut self, hint: &Hint) -> Result<()> {
@@ -300,7 +315,7 @@ impl Resolver<'_> {
         }
 
         let unresolved = self.add_moved(hint).await?;
-        if !self.found.contains(&Dependent::of(hint, State::Published)) && self.may_be_foreign(hint).await? {
+        if !self.found.contains(&Dependent::of(hint, State::Published)) && self.may_be_foreign(hint, &ledger).await? {
             return Ok(Some(State::Unresolved { why: "a mirror may have brought that path from another site".into() }));
         }
         if is_found {
@@ -315,11 +330,19 @@ impl Resolver<'_> {
         Ok(unresolved)
     }
 
-    /// Whether a hint is only a link, in a space that has been a mirror's destination. The ledgers here prove nothing
-    /// about a path of another site.
-    async fn may_be_foreign(&self, hint: &Hint) -> Result<bool> {
+    /// Whether a mirror may have brought a hint, even one that has been deleted since. The ledger that has its path here
+    /// then proves nothing.
+    async fn may_be_foreign(&self, hint: &Hint, at_path: &Ledger) -> Result<bool> {
         if self.hints.indexed.contains(&hint.to_string()) {
             return Ok(false);
+        }
+
+        // A server adds a link only after the index. Without an index, a publisher adds one just before it commits.
+        let link = join(&join(&self.wanted.ledger.path, DEPENDENTS), link_name(self.wanted.version, &hint.release()));
+        let Some(link) = optional(self.fs.symlink_metadata(link).await)? else { return Ok(true) };
+        let published = at_path.published_at(hint.version).await?;
+        if published.is_some_and(|at| at.is_ahead_of(link.btime) || link.btime.is_ahead_of(at)) {
+            return Ok(true);
         }
 
         for volume in self.volumes.of(&[self.wanted.ledger.volume.info().space]).await? {

@@ -54,7 +54,7 @@ impl Replicator {
         {
             governance.policies.get_or_insert((Vec::new(), true));
         }
-        self.mirrors.govern(&self.group, self.volume, governance, common.id == 0).await?;
+        self.mirrors.govern(&self.group, self.volume, target.token, governance, common.id == 0).await?;
 
         if let Some(current) = offered.current(now) {
             // This step also makes the volume match its source, if it did not before.

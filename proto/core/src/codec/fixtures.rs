@@ -26,7 +26,7 @@ use crate::access::guard::{DirLookup, Junction, Junctions};
 use crate::access::principal::Principal;
 use crate::entry::{Caller, Command, Cred, Entry};
 use crate::governance::audit::{Event, RingDates, RingIndex};
-use crate::governance::catalog::CatalogEntry;
+use crate::governance::catalog::{CatalogEntry, ReplacedVolume};
 use crate::governance::erasures::Erasure;
 use crate::governance::hints::{Birth, ReleaseIdentity};
 use crate::governance::holds::{MirrorDependents, PinId, RemoteDependent};
@@ -77,7 +77,7 @@ use crate::site::accounts::{Account, SignIn};
 use crate::site::key_terms::KeyTerms;
 use crate::site::numbers::NumberSkip;
 use crate::site::peers::{PeerCommand, PeerSite};
-use crate::site::promotion::{Promotion, PromotionCommand, PromotionStage};
+use crate::site::promotion::{Promotion, PromotionCommand, PromotionStage, SlotSwap};
 use crate::site::records::SiteHead;
 use crate::site::trash::{Deleted, TrashCommand};
 use crate::site::trust::{
@@ -167,8 +167,9 @@ fn formats() -> Vec<Format> {
         Tenant TenantUpdate Tier TierId TierRule Timestamp Token Transfer TransferStats TrashCommand TrustCommand
         TrustConfig TrustOutcome TrustRecord Unneeded User Volume VolumeAsk WriteBackItem XattrMode XattrName
         DirLookup Junction Junctions RingDates Fence FencedCommand Promotion PromotionCommand PromotionStage
+        ReplacedVolume
         Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent SnapshotHold
-        Claim Handover Lineage Marks Role Stance Takeover
+        Claim Handover Lineage Marks Role Stance Takeover SlotSwap
     }
 }
 
@@ -213,10 +214,12 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))
         site_directory_name() site_invitation(7) site_taken_policy("name") site_kept(SiteId(7), "name")
         site_removed() site_key_terms(7) site_account(tenant, "issuer", "subject") unneeded(space, chunk)
-        fence(volume) site_promotion(volume) snapshot_hold(volume, epoch, &[7])
+        fence(volume) site_promotion(volume) site_slot_swap(space, 7) snapshot_hold(volume, epoch, &[7])
+        site_replaced(volume) site_saved_entry(volume, ino)
         name_backfill() directory_name(volume, ino, epoch, Ino(7), &name)
         junction_name(SlotId(7), volume, epoch, ino, &name)
         site_purged_slot(space, SlotId(7)) site_pin_holder(space, 7, 8) site_mirror_dependents(space, 7, SpaceId(8))
+        site_received_protections(SlotId(7))
         standby_mark(7) site_lineage() site_handover() site_former_name(SiteId(7)) site_fenced(SiteId(7))
     };
     for (name, key) in &all {

@@ -3,7 +3,7 @@
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
 use crate::access::guard::{DirLookup, Junction, Junctions};
 use crate::governance::audit::{Event, RingDates, RingIndex};
-use crate::governance::catalog::CatalogEntry;
+use crate::governance::catalog::{CatalogEntry, ReplacedVolume};
 use crate::governance::erasures::Erasure;
 use crate::governance::hints::{Birth, ReleaseIdentity};
 use crate::governance::holds::{MirrorDependents, PinId, RemoteDependent};
@@ -27,6 +27,7 @@ code_struct!(Tenant { id, name, bytes, weight, max_bandwidth, max_ops });
 code_struct!(Counters { rules_version, last_request, changes, accesses, catalog_entries });
 code_struct!(Event { time_ms, user, tenant, action, volume, path, detail });
 code_struct!(CatalogEntry { id, user, document });
+code_struct!(ReplacedVolume { volume, slot, saved });
 code_struct!(AccessRequest {
     id,
     user,
@@ -69,6 +70,7 @@ code_enum!(Change {
     71 => Readmit { name },
     80 => HoldPin { space, pin, holder },
     81 => SetMirrorDependents { space, report },
+    85 => MergeProtections { volume, token, protections },
 });
 code_enum!(GovernAsk {
     1 => Change(change),
@@ -85,6 +87,7 @@ code_enum!(GovernAsk {
     12 => AuditRanked { changes, before, since_ms },
     50 => PinHolder { space, pin },
     51 => RemoteDependents { volume, dir },
+    65 => ReceivedProtections { slot, token },
 });
 code_enum!(VolumeAsk {
     1 => Inspect(inos),
@@ -109,6 +112,7 @@ code_enum!(VolumeAsk {
     55 => EndHolds(tree),
     56 => KeepsInputs(epoch),
     57 => DiscardInputs,
+    65 => MayHaveDependent { path, version, digest },
 });
 code_enum!(GovernAnswer {
     1 => Done,
@@ -131,6 +135,7 @@ code_enum!(GovernAnswer {
     51 => RemoteDependents(dependents),
     52 => PinUsage { users, next },
     56 => KeepsInputs(keeps),
+    65 => MayHaveDependent(may),
 });
 code_struct!(Birth { ino, time });
 code_struct!(ReleaseIdentity { site, tenant, space, volume, ledger, tree });

@@ -82,6 +82,9 @@ pub enum Change {
     HoldPin { space: SpaceId, pin: PinId, holder: Option<ReleaseIdentity> },
     /// Replaces what a mirror has reported of its site's releases. Nodes only; needs feature level 12.
     SetMirrorDependents { space: SpaceId, report: MirrorDependents },
+    /// As `ProtectMirror`, but it keeps those that the mirror with this token has not brought. Nodes only; needs feature
+    /// level 12.
+    MergeProtections { volume: VolumeId, token: u64, protections: Vec<Protection> },
 }
 
 impl Change {
@@ -181,6 +184,9 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
             sign_in::sign_in(&mut cx, person)?;
         }
         Change::ProtectMirror { volume, protections } => protection::mirror(cx.out, *volume, protections)?,
+        Change::MergeProtections { volume, token, protections } => {
+            protection::merge(&mut cx, *volume, *token, protections)?
+        }
         Change::TakePolicy { volume, site, policy } => cx.take_policy(*volume, site, policy)?,
         Change::Erased(erasure) => erasures::store(cx.out, erasure)?,
     }

@@ -3,6 +3,7 @@
 //! Both are stored as text: in the index of dependents, in the links of `.dependents` and in manifests. Clients skip a
 //! hint whose form they do not know, so a form never changes once it is released.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::ids::{Ino, SiteId, SpaceId, TenantId, VolumeId};
@@ -52,16 +53,19 @@ pub struct Hint {
 /// The forms of a [`Hint`]. Each ends in `PATH@VERSION`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HintKind {
-    /// Nothing precedes it. Weft 0.2 knows no other form.
+    /// Nothing precedes it. Weft 0.2.1 and earlier write it, and it may stand for several releases that had the path.
     Path,
     /// `tenant:ID:` accompanies the path of a release in another tenant.
     Tenant(TenantId),
     /// `site:DIRECTORY:` is for a release of the site that a subscription shows in that directory.
     Subscribed(String),
-    /// `id:IDENTITY:` accompanies the path. Weft 0.2.1 and earlier neither write nor read it.
+    /// `id:IDENTITY:` finds the release wherever it is. Weft 0.2.1 and earlier neither write nor read it.
     Identity(ReleaseIdentity),
     /// `remote:SITE:` is for a release at the site of a mirror. It is never stored: see [`super::holds`].
     Remote(String),
+    /// `/.` accompanies an identity. Weft 0.2.1 and earlier read it as a path, but never write it, so it hides none of
+    /// their registrations.
+    Companion,
 }
 
 impl From<&Attr> for Birth {
@@ -120,6 +124,11 @@ impl Hint {
     /// The reverse of `to_string`. `None` for any other text.
     pub fn parse(text: &str) -> Option<Hint> {
         let (kind, release) = if text.starts_with('/') { (HintKind::Path, text) } else { HintKind::split(text)? };
+        let (kind, release) = match release.strip_prefix("/.").filter(|rest| rest.starts_with('/')) {
+            Some(rest) if kind == HintKind::Path => (HintKind::Companion, rest),
+            rest => (kind, rest.unwrap_or(release)),
+        };
+
         let (path, version) = release.rsplit_once('@')?;
         let version = version.parse().ok()?;
         path.starts_with('/').then(|| Hint { kind, path: path.into(), version })
@@ -151,6 +160,7 @@ impl fmt::Display for Hint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.kind {
             HintKind::Path => {}
+            HintKind::Companion => f.write_str("/.")?,
             HintKind::Tenant(tenant) => write!(f, "tenant:{tenant}:")?,
             HintKind::Subscribed(directory) => write!(f, "site:{directory}:")?,
             HintKind::Identity(identity) => write!(f, "id:{identity}:")?,
@@ -160,11 +170,17 @@ impl fmt::Display for Hint {
     }
 }
 
-/// The hints of a path alone whose release has no hint of its identity: those that earlier clients have added.
+/// The paths from earlier clients that no `retire` has added an identity to. One with a companion is a publisher's.
 pub fn unidentified(hints: &[Hint]) -> Vec<&Hint> {
-    let identified = hints.iter().filter(|hint| matches!(hint.kind, HintKind::Identity(_)));
-    let identified: std::collections::BTreeSet<String> = identified.map(Hint::release).collect();
-    hints.iter().filter(|hint| hint.kind == HintKind::Path && !identified.contains(&hint.release())).collect()
+    let mut retired = BTreeMap::<String, i64>::new();
+    for hint in hints {
+        *retired.entry(hint.release()).or_default() += match hint.kind {
+            HintKind::Identity(_) => 1,
+            HintKind::Companion => -1,
+            _ => 0,
+        };
+    }
+    hints.iter().filter(|hint| hint.kind == HintKind::Path && retired[&hint.release()] <= 0).collect()
 }
 
 #[cfg(test)]
@@ -175,7 +191,9 @@ mod tests {
 
     #[test]
     fn each_form_keeps_its_text() {
-        for text in ["/a:b/m@1", "tenant:3:/m@2", "site:/sites/van:/m@3", IDENTIFIED, "remote:van:/m@4"] {
+        for text in
+            ["/a:b/m@1", "/./m@1", "/.m@1", "tenant:3:/m@2", "site:/sites/van:/m@3", IDENTIFIED, "remote:van:/m@4"]
+        {
             assert_eq!(Hint::parse(text).expect(text).to_string(), text);
         }
         for text in ["", "m@1", "/m", "/m@latest", "tenant:x:/m@1", "id:7,0:/m@1", "later:1:/m@1", "site:/s:m@1"] {
@@ -187,6 +205,9 @@ mod tests {
     fn an_identity_stands_for_the_path_beside_it() {
         let hints = [IDENTIFIED, "/a:b/m@x@1", "/a:b/m@x@2", "tenant:3:/m@2"].map(|text| Hint::parse(text).unwrap());
         assert_eq!(unidentified(&hints), [&hints[2]]);
+
+        let hints = [IDENTIFIED, "/./a:b/m@x@1", "/a:b/m@x@1"].map(|text| Hint::parse(text).unwrap());
+        assert_eq!(unidentified(&hints), [&hints[2]], "another release has had the path");
     }
 
     #[test]

@@ -51,6 +51,8 @@ pub enum GovernAsk {
     PinHolder { space: SpaceId, pin: PinId },
     /// `RemoteDependents`; see [`super::holds::remote_dependents`]. Nodes only; needs feature level 12.
     RemoteDependents { volume: VolumeId, dir: Option<Ino> },
+    /// `Protections`; see [`super::protection::received`]. Nodes only; needs feature level 12.
+    ReceivedProtections { slot: SlotId, token: u64 },
 }
 
 /// A request to the leader of a volume's group.
@@ -83,7 +85,7 @@ pub enum VolumeAsk {
     /// `Directories`, for the first of these and as many more as fit. It is not audited. Needs feature level 12.
     FindDirectories(Vec<Ino>),
     /// `Junctions`: those to these slots, in all volumes of this volume's group that the caller sees. It is not
-    /// audited. Needs feature level 12.
+    /// audited. A node gets those in this volume only. Needs feature level 12.
     FindJunctions(Vec<SlotRef>),
     /// `Proposed`, in a directory of releases that the caller may read. Nodes before feature level 11 lack it.
     Proposed(Ino),
@@ -109,6 +111,9 @@ pub enum VolumeAsk {
     /// `KeepsInputs`, for the snapshots that the volume took itself, or one of them. The caller may list the root,
     /// governs it, or is a node. Needs feature level 12.
     KeepsInputs(Option<Epoch>),
+    /// `MayHaveDependent`; see [`crate::access::guard::may_have_dependent`]. The volume may be deleted, or closed to the
+    /// caller. Only nodes and governors may leave out the digest. Nodes before feature level 12 lack it.
+    MayHaveDependent { path: String, version: u64, digest: Option<String> },
 }
 
 /// The answer to an [`GovernAsk`] or a [`VolumeAsk`].
@@ -154,6 +159,8 @@ pub enum GovernAnswer {
     PinUsage { users: Vec<PinUsage>, next: Bytes },
     /// Whether there is a pin or a hold whose release is not proven gone.
     KeepsInputs(bool),
+    /// False if the volume is proven to have none.
+    MayHaveDependent(bool),
 }
 
 /// What governs an inode.

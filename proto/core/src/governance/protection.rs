@@ -110,7 +110,42 @@ pub(super) fn update(cx: &mut Context<'_, '_>, update: &ProtectionUpdate) -> Res
     audit::append(cx, audit::Event { volume: volume.id, path: format!("{path}/@{alias}"), ..event })
 }
 
-/// Gives a mirror the protections of its source.
+/// The protections that the source of the mirror with this token last sent.
+///
+/// # Errors
+/// The store failed, or the record does not decode.
+pub fn received(view: &dyn View, slot: SlotId, token: u64) -> Result<Vec<Protection>, ViewError> {
+    match records::get::<(u64, Vec<Protection>)>(view, &keys::site_received_protections(slot))? {
+        Some((by, all)) if by == token => Ok(all),
+        _ => Ok(Vec::new()),
+    }
+}
+
+/// A three-way merge of a source's protections into its mirror's. The source ends only those that it has sent: it may
+/// never have had the others. Its approvers win a conflict, which is audited.
+pub(super) fn merge(cx: &mut Context<'_, '_>, id: VolumeId, token: u64, theirs: &[Protection]) -> Result<(), Fail> {
+    let volume = volume(cx.out, id)?;
+    let base = received(cx.out, volume.slot, token)?;
+
+    let mut merged = theirs.to_vec();
+    for own in list(cx.out, volume.slot)?.into_iter().filter(|each| !base.contains(each)) {
+        match theirs.iter().find(|each| each.path == own.path && each.alias == own.alias) {
+            None => merged.push(own),
+            Some(same) if *same == own => {}
+            Some(Protection { path, alias, approvers }) => {
+                let detail =
+                    format!("approvers `{approvers}` as at the mirror's source, in place of `{}`", own.approvers);
+                let event = cx.event(volume.tenant, "alias-protected", detail);
+                audit::append(cx, audit::Event { volume: id, path: format!("{path}/@{alias}"), ..event }.bounded())?;
+            }
+        }
+    }
+
+    cx.out.put(keys::site_received_protections(volume.slot), codec::encode(&(token, theirs.to_vec())));
+    store(cx.out, volume.slot, merged)
+}
+
+/// Replaces a mirror's protections with those of its source, below feature level 12.
 pub(super) fn mirror(out: &mut Overlay<'_>, id: VolumeId, protections: &[Protection]) -> Result<(), Fail> {
     let slot = volume(out, id)?.slot;
     store(out, slot, protections.to_vec())

@@ -84,14 +84,16 @@ async fn an_older_ledger_that_takes_a_path_does_not_hide_the_dependent_that_had_
     shell.run(
         "echo rows >f; weft dataset publish f /d
         for v in a b; do weft mkdir /$v; weft volume create $v --at /$v/ml; weft model publish f /$v/ml/m; done
-        weft model publish f /b/ml/m; weft model retire /b/ml/m@2",
+        weft model publish f /b/ml/m; weft model retire /b/ml/m@2
+        weft mkdir /c; weft volume create c --at /c/ml; weft model publish f /c/ml/m
+        echo other >g; weft volume create other; for n in 1 2; do weft model publish g /other/m; done",
     );
     let fs = connect(&cluster).await;
     let digest = &shell.json("weft dataset show /d@1 --json")["digest"];
     let inputs = json!([{ "type": "release", "path": "/d", "kind": "dataset", "version": 1, "digest": digest }]);
     let input = fs.locate("/d/1").await.unwrap();
     input.volume.add_dependent(fs.cred(), input.found.ino, "/a/ml/m@2").await.unwrap();
-    publish_as_earlier_client(&fs, "/a/ml/m", inputs).await;
+    publish_as_earlier_client(&fs, "/a/ml/m", inputs.clone()).await;
 
     shell.run("weft mv /a /moved; weft mv /b /a");
     shell.fails("weft dataset retire /d@1", "is used by /moved/ml/m@2");
@@ -99,6 +101,15 @@ async fn an_older_ledger_that_takes_a_path_does_not_hide_the_dependent_that_had_
     // The ledger at the path has published that number at about the same time, which proves nothing.
     shell.run("weft volume delete a --yes --discard-releases");
     shell.fails("weft dataset retire /d@1", "it may have moved with volume a");
+
+    // A second release registers the same path and number. Its retirement says nothing of the first.
+    shell.run("weft mv /a /b; weft mv /c /a");
+    publish_as_earlier_client(&connect(&cluster).await, "/a/ml/m", inputs).await;
+    shell.run("weft model retire /a/ml/m@2");
+    shell.fails("weft dataset retire /d@1", "it may have moved with volume a");
+
+    // A deleted volume whose release of that name has other inputs is no obstacle.
+    shell.run("weft volume delete other --yes --discard-releases");
     shell.run("weft volume undelete a --at /back; weft model retire /back/m@2; weft dataset retire /d@1");
 }
 
@@ -203,6 +214,8 @@ fn a_release_at_a_mirror_keeps_its_input_at_the_source() {
     tokio::runtime::Runtime::new().unwrap().block_on(link);
     wait_for("the link", || south.run("weft ls /copy/d/.dependents").contains("3-earlier"));
     assert_eq!(downstream(&south, "/copy/d@3"), ["/m@1?"]);
+    south.run("weft mirror delete copy");
+    south.fails("weft dataset retire /copy/d@3", "from another site");
 
     a_reversal_keeps_inputs(&north, &south);
 }

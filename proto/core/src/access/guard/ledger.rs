@@ -1,5 +1,7 @@
 //! What a leader must know of a directory of releases, to protect its aliases and to act in it for a user.
 
+use std::ops::ControlFlow;
+
 use super::paths::{names_to, text};
 use super::{seen, split};
 use crate::access::{self, EXECUTE, WRITE};
@@ -10,10 +12,14 @@ use crate::name::Name;
 use crate::namespace::bindings::mirror_token;
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
-use crate::namespace::inode::{Dirent, Kind};
+use crate::namespace::inode::{Dirent, ExtentBody, Kind};
 use crate::namespace::records;
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
+
+const MANIFEST: &str = "weft-release.json";
+/// A longer manifest is not searched.
+const MAX_SEARCHED_BYTES: usize = 64 << 10;
 
 /// A directory of releases, as one caller finds it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,6 +108,58 @@ pub fn version_named(view: &dyn View, volume: VolumeId, dir: Ino, name: &Name) -
         Some(Dirent::Inode { ino, kind: Kind::Directory }) => version_birth(view, volume, ino),
         _ => Ok(None),
     }
+}
+
+/// Whether a volume may have a release that was registered as `path@version`, and whose manifest names `digest`.
+/// A ledger cannot move within its volume, so its path there is a suffix of every path that it has had.
+///
+/// # Errors
+/// The store failed.
+pub fn may_have_dependent(
+    view: &dyn View,
+    volume: VolumeId,
+    path: &str,
+    version: u64,
+    digest: Option<&str>,
+) -> Result<bool, ViewError> {
+    let Ok(layers) = split(seen(view, volume, None))? else { return Ok(true) };
+    let names: Vec<&str> = path.split('/').filter(|name| !name.is_empty()).collect();
+
+    for start in 0..=names.len() {
+        if let Some(ledger) = descend(&layers, volume, Ino::ROOT, &names[start..])?
+            && records::named_inode(&layers, volume, ledger)?.flags().has(Flags::LEDGER)
+            && let Some(manifest) = descend(&layers, volume, ledger, &[&version.to_string(), MANIFEST])?
+        {
+            match (digest, inline_text(&layers, volume, manifest)?) {
+                (Some(digest), Some(text)) if !text.contains(digest) => {}
+                _ => return Ok(true),
+            }
+        }
+    }
+    Ok(false)
+}
+
+fn descend(view: &dyn View, volume: VolumeId, mut at: Ino, names: &[&str]) -> Result<Option<Ino>, ViewError> {
+    for name in names {
+        let Ok(name) = Name::parse(name.to_string()) else { return Ok(None) };
+        let Some(Dirent::Inode { ino, .. }) = records::dirent(view, volume, at, &name)? else { return Ok(None) };
+        at = ino;
+    }
+    Ok(Some(at))
+}
+
+/// `None` unless all of the file is in its records.
+fn inline_text(view: &dyn View, volume: VolumeId, file: Ino) -> Result<Option<String>, ViewError> {
+    let inode = records::named_inode(view, volume, file)?;
+    let mut bytes = Vec::new();
+    records::extents(view, volume, file, inode.generation, 0, |extent| match extent.body {
+        ExtentBody::Inline(part) if bytes.len() < MAX_SEARCHED_BYTES => {
+            bytes.extend_from_slice(&part);
+            ControlFlow::Continue(())
+        }
+        _ => ControlFlow::Break(()),
+    })?;
+    Ok(String::from_utf8(bytes).ok().filter(|text| text.len() as u64 == inode.size))
 }
 
 /// Whether the entry `link` of a directory is a symlink to `target`.

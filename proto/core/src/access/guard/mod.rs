@@ -35,7 +35,9 @@ use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 pub use edit::{Edit, Mirrored, for_mirror};
 pub use index::BindingCache;
-pub use ledger::{LedgerFacts, dependents_of, ledger_facts, links_to, version_birth, version_named};
+pub use ledger::{
+    LedgerFacts, dependents_of, ledger_facts, links_to, may_have_dependent, version_birth, version_named,
+};
 pub use locate::{DirLookup, Junction, Junctions, VisiblePath};
 pub use locks::LockRights;
 pub use paths::{attachments, byte_quota, is_ledger, path_of};
