@@ -5,6 +5,7 @@ use std::fmt::Display;
 use http::{HeaderValue, Response, StatusCode};
 use rustix::io::Errno;
 use serde_json::json;
+use weft_client::Refusal;
 use weft_listener::Body;
 
 use crate::call::json_response;
@@ -92,6 +93,13 @@ impl Error {
 
 impl From<weft_dataops::Error> for Error {
     fn from(error: weft_dataops::Error) -> Error {
+        if let weft_dataops::Error::Cluster(failed) = &error
+            && matches!(failed.cause.refusal(), Some(Refusal::NoSlot { .. }))
+        {
+            let why = "its volume is deleted: see `weft volume undelete`";
+            return Cause::Missing.with(format!("{}: {why}", failed.path.display()));
+        }
+
         let cause = match Errno::from_raw_os_error(error.errno()) {
             _ if error.is_transient() => Cause::Unavailable,
             Errno::NOENT | Errno::STALE | Errno::NOTDIR => Cause::Missing,

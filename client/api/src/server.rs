@@ -1,5 +1,6 @@
-//! What the two APIs share: routing, access keys and metrics.
+//! What the two APIs share: routing, access keys, the roots of searches, and metrics.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use weft_client::fs::Fs;
-use weft_client::{Caller, Identities, Refusal};
+use weft_client::{Caller, Identities, Ino, Refusal, VolumeId};
 use weft_dataops::RevisionCache;
 use weft_dataops::tracking::Roots;
 use weft_listener::{Body, Service, Status, text};
@@ -85,6 +86,43 @@ impl Server {
         let location = format!("{scheme}://{}:{port}/experiments", host.host());
         response.headers_mut().insert(header::LOCATION, location.try_into().expect("a host is printable"));
         response
+    }
+}
+
+/// The directory that a search or listing starts from. These skip entries that vanish, so their results are complete
+/// only if the directory itself has stayed.
+pub(crate) struct SearchRoot<'a> {
+    fs: &'a Fs,
+    path: &'a str,
+    /// `None` if the directory does not exist yet, or is closed to this user.
+    identity: Option<(VolumeId, Ino)>,
+}
+
+impl<'a> SearchRoot<'a> {
+    /// Fails if the path leads into a deleted volume.
+    pub(crate) async fn find(fs: &'a Fs, path: &'a str) -> Result<SearchRoot<'a>> {
+        match fs.metadata(path).await {
+            Ok(attr) => Ok(SearchRoot { fs, path, identity: Some((attr.volume, attr.ino)) }),
+            Err(error)
+                if error.cause.refusal() == Some(&Refusal::NoEntry) || error.kind() == ErrorKind::PermissionDenied =>
+            {
+                Ok(SearchRoot { fs, path, identity: None })
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Fails unless the directory exists.
+    pub(crate) async fn require(fs: &'a Fs, path: &'a str) -> Result<SearchRoot<'a>> {
+        let attr = fs.metadata(path).await?;
+        Ok(SearchRoot { fs, path, identity: Some((attr.volume, attr.ino)) })
+    }
+
+    pub(crate) async fn check_unmoved(&self) -> Result<()> {
+        if self.identity.is_some() && SearchRoot::require(self.fs, self.path).await?.identity != self.identity {
+            return Err(Cause::Unavailable.with(format!("{} was replaced meanwhile: try again", self.path)));
+        }
+        Ok(())
     }
 }
 

@@ -3,12 +3,12 @@
 use std::ops::Range;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use http::{Method, Response, StatusCode, header};
+use http::{HeaderValue, Method, Response, StatusCode, header};
 use weft_client::{Caller, Kind, Refusal, fs};
 use weft_listener::start_download;
 
 use crate::call::Call;
-use crate::error::{Error, Result};
+use crate::error::{Cause, Error, Result};
 
 /// One chunk.
 const UPLOAD_PIECE_BYTES: usize = 4 << 20;
@@ -44,7 +44,9 @@ pub(crate) async fn receive(
 }
 
 /// Answers a GET or HEAD with a file, or with one range of it. The status of a GET waits for the first piece.
-pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str) -> Result {
+///
+/// The ETag is `hash`, or else the file's identity and version.
+pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str, hash: Option<&str>) -> Result {
     let mut file = caller.fs.open(path).await?;
     let attr = file.metadata().await?;
     if attr.kind == Kind::Directory {
@@ -52,13 +54,25 @@ pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str) -> Result
     }
     let size = attr.size;
 
+    let etag = match hash {
+        Some(hash) => format!("\"{hash}\""),
+        None => format!("\"{}-{}-{}-{}\"", attr.volume, attr.ino, attr.generation, attr.version),
+    };
+    let is_listed = |tags: &str| tags == "*" || tags.split(',').any(|tag| tag.trim() == etag);
+    if !call.header("if-match").is_none_or(is_listed) {
+        return Err(Cause::Stale.with(format!("{path} does not have the ETag of If-Match: download it again")));
+    }
+    let is_unchanged = call.header("if-range").is_none_or(|tag| tag == etag);
+    let etag = HeaderValue::try_from(etag).map_err(|_| Cause::Conflict.with("the manifest is damaged"))?;
+
     // These are users' bytes, which a browser must never run.
     let mut response = Response::builder()
         .header(header::CONTENT_TYPE, "application/octet-stream")
         .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
+        .header(header::ETAG, etag)
         .header(header::ACCEPT_RANGES, "bytes");
 
-    let range = call.header("range").and_then(|text| parse_range(text, size));
+    let range = if is_unchanged { call.header("range").and_then(|text| parse_range(text, size)) } else { None };
     if let Some(Range { start, end }) = range {
         let status = if start < end { StatusCode::PARTIAL_CONTENT } else { StatusCode::RANGE_NOT_SATISFIABLE };
         let part = if start < end { format!("{start}-{}", end - 1) } else { "*".into() };

@@ -110,6 +110,31 @@ def test_a_file_has_its_hash_and_ranges(api, http, repo):
         assert file.read(100) == LARGE[10 << 20 :][:100]
 
 
+def test_a_resumed_download_never_joins_two_versions(api, http, repo):
+    name = "a b/ü#?%41"
+    put(api, repo, name, b"old old")
+    url = hf_hub_url(repo, name, endpoint=api.endpoint)
+    found = get_hf_file_metadata(url, token=api.token, endpoint=api.endpoint)
+    plain = {"Authorization": f"Bearer {api.token}"}
+    early = {**plain, "User-Agent": "unknown/None; hf_hub/0.20.3"}
+
+    def resume(url, headers):
+        return http.get(url, headers={**headers, "Range": "bytes=4-"})
+
+    put(api, repo, "other", b"other")
+    assert resume(url, early).text == "old"
+
+    put(api, repo, name, b"new new")
+    assert resume(found.location, early).text == "old"
+    assert resume(url, early).status_code == 412
+    assert resume(url, {**plain, "If-Range": f'"{found.etag}"'}).text == "new new"
+    assert resume(url, {**plain, "If-Match": f'"{found.etag}"'}).status_code == 412
+
+    for headers in plain, early:
+        reply = http.head(url, headers=headers, follow_redirects=False)
+        assert reply.status_code == 200 and "location" not in reply.headers
+
+
 def test_a_revision_is_an_alias_a_number_or_a_commit(api, repo):
     first = put(api, repo, "file", b"one", commit_message="First")
     second = put(api, repo, "file", b"two", commit_message="Second")

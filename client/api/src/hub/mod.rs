@@ -2,6 +2,7 @@
 
 mod lfs;
 mod read;
+mod resume;
 mod route;
 mod write;
 
@@ -10,14 +11,14 @@ use http::{Response, StatusCode};
 use hyper::ext::ReasonPhrase;
 use serde_json::{Value, json};
 use weft_client::Caller;
-use weft_dataops::release::{Kind, Releases, Tree};
+use weft_dataops::release::{Kind, Release, Releases, Tree};
 use weft_listener::Body;
 
 pub(crate) use self::lfs::expire_forever;
 use self::route::{Route, check_id};
 use crate::call::{Call, json_response, ok};
 use crate::error::{Cause, Error, Result};
-use crate::server::Server;
+use crate::server::{SearchRoot, Server};
 
 /// The team of a repository that has none, since the client cannot parse a URL without one.
 const NO_TEAM: &str = "_/";
@@ -44,11 +45,22 @@ impl<'a> Repo<'a> {
         tree.ok_or_else(|| Cause::NoRevision.with(format!("{} has no alias, version or commit {revision}", self.path)))
     }
 
+    async fn versions(&self) -> Result<Vec<Release>> {
+        let root = SearchRoot::find(&self.caller.fs, &self.path).await.map_err(no_repository)?;
+        let versions = self.releases.versions(&self.path).await.map_err(no_repository)?;
+        root.check_unmoved().await.map_err(no_repository)?;
+        Ok(versions)
+    }
+
     fn url(&self, call: &Call) -> Result<String> {
         let (scheme, host) = self.server.origin(call)?;
+        Ok(format!("{scheme}://{host}{}", self.url_path()))
+    }
+
+    fn url_path(&self) -> String {
         let kind = if self.kind == Kind::Dataset { "datasets/" } else { "" };
         let team = if self.id.contains('/') { "" } else { NO_TEAM };
-        Ok(format!("{scheme}://{host}/hub/{kind}{team}{}", self.id))
+        format!("/hub/{kind}{team}{}", self.id)
     }
 }
 
@@ -56,8 +68,9 @@ fn root(server: &Server, kind: Kind) -> &str {
     if kind == Kind::Dataset { &server.roots.datasets } else { &server.roots.models }
 }
 
-fn no_repository(error: weft_dataops::Error) -> Error {
-    match Error::from(error) {
+fn no_repository(error: impl Into<Error>) -> Error {
+    let error: Error = error.into();
+    match error {
         error if error.cause == Cause::Missing => Error { cause: Cause::NoRepository, ..error },
         error if error.cause == Cause::Denied => Error { cause: Cause::Gated, ..error },
         error => error,

@@ -5,10 +5,10 @@ use weft_client::Caller;
 use weft_dataops::release::{Content, Entry, Kind, Releases, Tree};
 
 use super::route::check_id;
-use super::{Repo, no_repository, root};
+use super::{Repo, no_repository, resume, root};
 use crate::call::{Call, MAX_JSON_BYTES, ok};
 use crate::error::{Cause, Error, Result};
-use crate::server::Server;
+use crate::server::{SearchRoot, Server};
 use crate::transfer;
 
 /// The size of a pointer file of git-lfs.
@@ -27,12 +27,18 @@ fn below<'a>(tree: &'a Tree, dir: &str) -> &'a [Entry] {
 }
 
 /// The file or directory that a path leads to. Clients know no symlinks.
-async fn follow<'a>(repo: &Repo<'_>, tree: &'a Tree, path: &str) -> Result<Option<&'a Entry>> {
+pub(super) async fn follow<'a>(repo: &Repo<'_>, tree: &'a Tree, path: &str) -> Result<Option<&'a Entry>> {
     let is_link = |path: &str| find(tree, path).is_some_and(|entry| matches!(entry.content, Content::Symlink { .. }));
     if !is_link(path) && !path.match_indices('/').any(|(end, _)| is_link(&path[..end])) {
         return Ok(find(tree, path));
     }
-    Ok(repo.releases.follow(tree, path).await?.and_then(|target| find(tree, &target)))
+
+    let target = repo.releases.follow(tree, path).await.map_err(Error::from);
+    if !matches!(target, Ok(Some(_))) {
+        // The symlink dangles only if its version is still there.
+        repo.caller.fs.metadata(&tree.directory).await.map_err(no_repository)?;
+    }
+    Ok(target?.and_then(|target| find(tree, &target)))
 }
 
 /// The entries below a directory, with symlinks replaced. Those inside a linked directory are left out, which ends loops.
@@ -128,12 +134,20 @@ pub(super) async fn paths(repo: &Repo<'_>, call: &mut Call, revision: &str) -> R
 pub(super) async fn file(repo: &Repo<'_>, call: &mut Call, revision: &str, path: &str) -> Result {
     let tree = repo.tree(revision).await?;
     let mut response = match follow(repo, &tree, path).await? {
-        Some(Entry { path, content: Content::File { sha256, .. } }) => {
-            let etag =
-                format!("\"{sha256}\"").try_into().map_err(|_| Cause::Conflict.with("the manifest is damaged"))?;
-            let mut response = transfer::send(call, &repo.caller, &format!("{}/{path}", tree.directory)).await?;
-            response.headers_mut().insert(http::header::ETAG, etag);
-            response
+        Some(Entry { path: real, content: content @ Content::File { sha256, .. } }) => {
+            let is_pinned = revision.eq_ignore_ascii_case(&tree.commit_id) || revision == tree.version().to_string();
+            if !is_pinned {
+                if let Some(redirect) = resume::redirect_to_commit(repo, call, &tree, path) {
+                    return Ok(redirect);
+                }
+                resume::check(repo, call, &tree, path, content).await?;
+            }
+
+            match transfer::send(call, &repo.caller, &format!("{}/{real}", tree.directory), Some(sha256)).await {
+                // Libraries would go on without an optional file.
+                Err(error) if error.cause == Cause::Missing => return Err(no_repository(error)),
+                sent => sent?,
+            }
         }
         _ => missing(repo, path).for_hub(),
     };
@@ -151,7 +165,7 @@ pub(super) async fn refs(repo: &Repo<'_>) -> Result {
     let main = repo.tree("main").await?.commit_id;
 
     let mut tags = Vec::new();
-    for release in repo.releases.versions(&repo.path).await.map_err(no_repository)? {
+    for release in repo.versions().await? {
         let id = release.info.commit_id();
         let tag = |name: &String| json!({ "name": name, "ref": format!("refs/tags/{name}"), "targetCommit": id });
         tags.extend(release.aliases.iter().filter(|alias| *alias != "latest").map(tag));
@@ -165,7 +179,7 @@ pub(super) async fn commits(repo: &Repo<'_>, revision: &str) -> Result {
     let newest = repo.tree(revision).await?.version();
 
     let mut commits = Vec::new();
-    for release in repo.releases.versions(&repo.path).await?.iter().rev().filter(|each| each.info.version <= newest) {
+    for release in repo.versions().await?.iter().rev().filter(|each| each.info.version <= newest) {
         let info = &release.info;
         let (title, message) = info.message.split_once('\n').unwrap_or((&info.message, ""));
         let authors = [json!({ "user": info.publisher.name })];
@@ -189,8 +203,10 @@ pub(super) async fn list(server: &Server, caller: Caller, call: &mut Call, kind:
         call.query().filter(|(name, _)| name == "search").map(|(_, word)| word.to_lowercase()).collect();
 
     let root = root(server, kind);
+    let searched = SearchRoot::find(&caller.fs, root).await?;
     let exists = caller.fs.try_exists(root).await?;
     let found = if exists { Releases::new(caller.fs.clone(), kind).find(root).await? } else { Vec::new() };
+    searched.check_unmoved().await?;
 
     let ids = found.iter().filter_map(|each| each.path.strip_prefix(root.trim_end_matches('/'))?.strip_prefix('/'));
     let ids = ids.filter(|id| check_id(id).is_ok() && words.iter().all(|word| id.to_lowercase().contains(word)));

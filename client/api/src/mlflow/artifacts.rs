@@ -9,6 +9,7 @@ use super::fields::Fields;
 use super::{python_client, reply, unsupported};
 use crate::call::{Call, ok};
 use crate::error::{Cause, Error, Result};
+use crate::server::SearchRoot;
 use crate::transfer;
 
 const MAX_DECODINGS: usize = 10;
@@ -18,7 +19,7 @@ pub(super) async fn answer(store: &Tracking, caller: &Caller, call: &mut Call, p
     match call.head.method.clone().as_str() {
         "GET" if path.is_empty() => return ok(&json!({ "files": list(store, &call.argument("path"), "").await? })),
         "GET" | "HEAD" => {
-            let mut response = transfer::send(call, caller, &find(store, path).await?).await?;
+            let mut response = transfer::send(call, caller, &find(store, path).await?, None).await?;
             python_client::send_in_chunks(call, &mut response);
             return Ok(response);
         }
@@ -43,7 +44,8 @@ pub(super) async fn answer(store: &Tracking, caller: &Caller, call: &mut Call, p
             match absent(fs.symlink_metadata(&target).await.map_err(Error::from))? {
                 Some(found) if found.kind == Kind::Directory => fs.remove_dir_all(&target).await?,
                 Some(_) => fs.remove_file(&target).await?,
-                None => {}
+                // It is absent only if its run or logged model is still there.
+                None => drop(store.writable_artifact_path(path).await?),
             }
         }
         method => return Err(unsupported(&[method, "artifacts"])),
@@ -78,8 +80,18 @@ pub(super) async fn list_of_run(store: &Tracking, fields: Fields) -> Result {
     ok(&json!({ "root_uri": root, "files": files }))
 }
 
-/// A file or a missing path has no entries: that is how clients tell a file from a directory.
+/// Fails unless the run, logged model or version is there throughout: a download takes an empty list for an empty
+/// directory.
 async fn list(store: &Tracking, path: &str, prefix: &str) -> Result<Vec<Value>> {
+    let owner = store.artifact_owner_path(path)?;
+    let root = SearchRoot::require(store.fs(), &owner).await?;
+    let files = entries(store, path, prefix).await?;
+    root.check_unmoved().await?;
+    Ok(files)
+}
+
+/// A file or a missing path has no entries: that is how clients tell a file from a directory.
+async fn entries(store: &Tracking, path: &str, prefix: &str) -> Result<Vec<Value>> {
     let open = async { Ok(store.fs().read_dir(find(store, path).await?).await?) };
     let Some(mut entries) = absent(open.await)? else { return Ok(Vec::new()) };
 

@@ -13,7 +13,7 @@ use weft_dataops::tracking::Tracking;
 use self::fields::Fields;
 use crate::call::Call;
 use crate::error::{Cause, Error, Result};
-use crate::server::Server;
+use crate::server::{SearchRoot, Server};
 
 const HOW_TO_LOG_IN: &str = "set MLFLOW_TRACKING_USERNAME to the key, and MLFLOW_TRACKING_PASSWORD to its secret";
 
@@ -40,6 +40,7 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
         }
 
         let fields = Fields::of(call).await?;
+        let searched = search_root(store, route, &fields).await?;
         let answer = match route {
             ["experiments", action] => tracking::experiments(store, action, fields),
             ["runs", action] => tracking::runs(store, &caller, action, fields),
@@ -54,8 +55,30 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
         // A link or a crawler must not change anything.
         let action = route.last().unwrap_or(&"");
         let reads = action.starts_with("get") || ["search", "alias"].contains(action) || route[0] == "logged-models";
-        if method.is_safe() && !reads { Err(unsupported(route)) } else { answer.await }
+        if method.is_safe() && !reads {
+            return Err(unsupported(route));
+        }
+
+        let response = answer.await?;
+        if let Some(root) = searched {
+            root.check_unmoved().await?;
+        }
+        Ok(response)
     })
+}
+
+/// `None` unless the call searches, or lists versions. Only its first page may find that the directory does not exist.
+async fn search_root<'a>(store: &'a Tracking, route: &[&str], fields: &Fields) -> Result<Option<SearchRoot<'a>>> {
+    let path = match route {
+        ["experiments" | "runs" | "logged-models", "search"] => &store.roots().experiments,
+        ["registered-models" | "model-versions", "search" | "get" | "get-latest-versions"] => &store.roots().models,
+        _ => return Ok(None),
+    };
+    if fields.text("page_token")?.is_empty() {
+        SearchRoot::find(store.fs(), path).await.map(Some)
+    } else {
+        SearchRoot::require(store.fs(), path).await.map(Some)
+    }
 }
 
 fn unsupported(route: &[&str]) -> Error {

@@ -53,6 +53,15 @@ impl Tracking {
         self.path_below(&owner, &rest)
     }
 
+    /// The directory of the run, logged model or version that an artifact belongs to.
+    pub fn artifact_owner_path(&self, path: &str) -> Result<String> {
+        match parse(path)?.0 {
+            Owner::Run(id) => Ok(self.run_path(id)),
+            Owner::LoggedModel(id) => Ok(self.logged_model_path(id)),
+            version @ Owner::Version { .. } => self.path_below(&version, ""),
+        }
+    }
+
     /// As [`Tracking::artifact_path`], but only in a run or logged model that is not deleted.
     pub async fn writable_artifact_path(&self, path: &str) -> Result<String> {
         let (owner, rest) = parse(path)?;
