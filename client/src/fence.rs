@@ -39,11 +39,13 @@ pub(crate) struct Target {
     pub(crate) volume: VolumeId,
     /// The slot that it must still be in.
     pub(crate) slot: Option<SlotRef>,
+    /// A map version since which it must not have left the slot, even to come back.
+    pub(crate) since: Option<u64>,
 }
 
 impl From<VolumeId> for Target {
     fn from(volume: VolumeId) -> Target {
-        Target { volume, slot: None }
+        Target { volume, slot: None, since: None }
     }
 }
 
@@ -58,7 +60,7 @@ impl Target {
         };
 
         Err(match is_replaced {
-            true => Refusal::new(Reason::Replaced, "it was rolled back, or a clone was promoted; try again"),
+            true => replaced(),
             false => Refusal::NoVolume { what: self.volume.to_string() },
         })
     }
@@ -68,8 +70,12 @@ impl Target {
         self.check(map)?;
         let is_lease =
             matches!(op, Op::Lease { .. } | Op::Reserve { .. } | Op::Share { .. } | Op::LeaseForRemoval { .. });
-        Ok(if self.slot.is_some() || is_lease { map.version } else { 0 })
+        Ok(if self.slot.is_some() || is_lease { self.since.unwrap_or(map.version) } else { 0 })
     }
+}
+
+pub(crate) fn replaced() -> Refusal {
+    Refusal::new(Reason::Replaced, "it was rolled back, or a clone was promoted; try again")
 }
 
 pub(crate) fn is_deleted(error: &Error) -> bool {
@@ -180,13 +186,21 @@ impl Volume {
     /// client.
     pub fn fence_file(&self, file: &File) {
         if self.is_same(file.volume()) {
-            file.state().set_slot(self.target().slot);
+            file.state().set_target(self.target());
+        }
+    }
+
+    /// [`Volume::fence_file`], but the writes also fail if the volume has left its slot after this version of the
+    /// cluster map and has come back.
+    pub fn fence_file_at(&self, file: &File, map_version: u64) {
+        if self.is_same(file.volume()) {
+            file.state().set_target(Target { since: Some(map_version), ..self.target() });
         }
     }
 
     pub(crate) fn target(&self) -> Target {
         let slot = SlotRef { space: self.info.space, slot: self.info.slot };
-        Target { volume: self.info.id, slot: (self.fencing != Fencing::Off).then_some(slot) }
+        Target { volume: self.info.id, slot: (self.fencing != Fencing::Off).then_some(slot), since: None }
     }
 
     pub(crate) fn check_slot(&self) -> Result<(), Refusal> {

@@ -13,7 +13,6 @@ use parking_lot::Mutex;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use weft_core::codec;
-use weft_core::governance::catalog::EntryId;
 use weft_core::governance::{GovernAnswer, VolumeAsk};
 use weft_core::ids::{ClientId, GroupId, Incarnation, Ino, NodeId, SiteId, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
@@ -168,7 +167,7 @@ fn explain_old_node(status: Status) -> Status {
     if is_unknown_call(&status) { weft_proto::status::to_status(&Refusal::Unsupported { what }) } else { status }
 }
 
-fn number_skip(reply: pb::NumberingReply) -> NumberSkip {
+pub(crate) fn number_skip(reply: &pb::NumberingReply) -> NumberSkip {
     NumberSkip::new(Timestamp { secs: reply.secs, nanos: reply.nanos }, reply.skipped)
 }
 
@@ -432,10 +431,10 @@ impl Servers for Grpc {
         &self,
         addr: &str,
         call: Call,
-        (slot, dir): EntryId,
-    ) -> Result<(u64, Option<NumberSkip>), Refusal> {
+        request: pb::NumberingRequest,
+    ) -> Result<pb::NumberingReply, Refusal> {
         let wait = call.wait;
-        let request = pb::NumberingRequest { envelope: Some(envelope(call).to_wire()), slot: slot.0, dir: dir.0 };
+        let request = pb::NumberingRequest { envelope: Some(envelope(call).to_wire()), ..request };
 
         let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
         let ask = async {
@@ -446,15 +445,14 @@ impl Servers for Grpc {
             }
         };
 
-        let reply = answer(addr, wait, ask).await?;
-        Ok((reply.last_version, (reply.skipped > 0).then(|| number_skip(reply))))
+        answer(addr, wait, ask).await
     }
 
     async fn skip_numbers(&self, addr: &str, call: Call) -> Result<NumberSkip, Refusal> {
         let wait = call.wait;
         let request = pb::NumberingRequest { envelope: Some(envelope(call).to_wire()), ..Default::default() };
         let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
-        answer(addr, wait, upkeep.skip_numbers(request)).await.map(number_skip)
+        answer(addr, wait, upkeep.skip_numbers(request)).await.map(|reply| number_skip(&reply))
     }
 
     async fn command_node(

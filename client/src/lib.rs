@@ -126,6 +126,7 @@ pub use mirror_wait::MirrorWait;
 pub use mirroring::{MirrorError, MirrorOptions, RemoteVolume, Reversed};
 #[doc(hidden)]
 pub use mount::{Access, Invalidation, LeaseStats, allow_blocking};
+pub use numbers::{SlotHistory, Swap};
 pub use options::ConnectOptions;
 pub use path::{Resolved, ResolvedParent};
 pub use promotion::{Promotion, SwappedSettings, UnfinishedPromotion};

@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use weft_core::entry::Cred;
 use weft_core::governance::GovernAnswer;
-use weft_core::governance::catalog::EntryId;
 use weft_core::ids::{ChunkId, ClientId, GroupId, Ino, NodeId, PgEpoch, PgId, ReplicaId, Seq, SpaceId, VolumeId};
 use weft_core::namespace::clone::Origin;
 use weft_core::namespace::lease::{InvalidationId, LeaseInvalidation};
@@ -230,9 +229,9 @@ pub(crate) trait Servers: Send + Sync + 'static {
     async fn accept_chunk_loss(&self, _: &str, _: Call, _lost: &[NodeId], _dry_run: bool) -> Result<Vec<u32>, Refusal> {
         Err(Refusal::Unsupported { what: "accepting the loss of chunks".into() })
     }
-    /// Returns the highest version that the directory is known to have had, and the latest skip.
-    async fn numbering(&self, _: &str, _: Call, _ledger: EntryId) -> Result<(u64, Option<NumberSkip>), Refusal> {
-        Ok((0, None))
+    /// Returns the latest skip, and the highest version of a directory or the swaps of a volume's space.
+    async fn numbering(&self, _: &str, _: Call, _: pb::NumberingRequest) -> Result<pb::NumberingReply, Refusal> {
+        Ok(pb::NumberingReply::default())
     }
     async fn skip_numbers(&self, _: &str, _: Call) -> Result<NumberSkip, Refusal> {
         Err(Refusal::Unsupported { what: "skipping numbers".into() })

@@ -368,6 +368,14 @@ impl Shared {
                 let fence_version = target.fence_version(&self.topology.index(), op);
                 let fence_version = fence_version.map_err(|refusal| sure(Error::Refused(refusal)))?;
 
+                // Refused requests would fill the window behind one that waits for a new credential.
+                if let Err(error) = self.require_credential(session).await
+                    && error.reason().needs_new_credential()
+                    && !retry.outlasts(&error)
+                {
+                    return Err(sure(error));
+                }
+
                 let numbered = session.begin(retry).await.map_err(sure)?;
                 let failed = loop {
                     let sent = self.in_session(session, retry, |addr, wait| {
@@ -404,6 +412,9 @@ impl Shared {
                     return Err(failed);
                 }
                 self.wait_for_newer_map(fence_version, retry).await.map_err(sure)?;
+                if target.since.is_some() {
+                    return Err(sure(Error::Refused(crate::fence::replaced())));
+                }
             }
         })
     }

@@ -90,7 +90,7 @@ impl Broker {
         // After a rollback, the next request about members or offsets fails, and so ends the term.
         state.volume = state.volume.fenced();
         let gateways = state.make_child(GATEWAYS, 0o755).await?;
-        let groups = state.make_child(GROUPS, 0o755).await?;
+        let groups = Coordinator::new(state.make_child(GROUPS, 0o755).await?).await?;
         let alive = own.join(&gateways).await?;
 
         // The owner of these could announce a gateway of its own, and collect the users' keys.
@@ -103,12 +103,11 @@ impl Broker {
         }
 
         let (failures, failed) = mpsc::channel(1);
-        let has_moved = before.is_some() && before != place;
         let supervisor = Supervisor { failures, compaction_memory: tuning.compaction_memory };
         let broker = Broker {
             id: own.id(),
             topics,
-            groups: Coordinator::new(groups, has_moved),
+            groups,
             identities: Identities::new(fs.clone(), options.connector.options.clone()),
             fetch_budget: Arc::new(Semaphore::new(FETCH_BUDGET_BYTES)),
             cluster_id: format!("weft-{}-{}-{}", fs.client().cluster_map().site, state.volume.id(), state.ino()),
@@ -236,6 +235,9 @@ impl Broker {
                         return Error::new(Code::NotLeaderOrFollower, "its topics were rolled back, promoted or moved");
                     }
                     Err(error) => return error,
+                }
+                if let Err(error) = self.groups.check_swaps().await {
+                    return error;
                 }
 
                 self.known.lock().retain(|_, (_, read)| read.elapsed() < TICK);

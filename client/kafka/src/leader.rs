@@ -41,6 +41,8 @@ pub(crate) enum Job {
     Append(Batch, Answer<i64>),
     /// Delete the records before this offset.
     DeleteBefore(i64, Answer<i64>),
+    /// A consumer is at this offset, past the end of the log.
+    Reconcile(i64, Answer<()>),
     /// Retention and compaction, if they are due.
     KeepUp,
 }
@@ -110,6 +112,10 @@ impl Leader {
                 Job::DeleteBefore(offset, answer) => {
                     let start = self.writer.delete_before(offset).await;
                     self.answer(answer, start)?;
+                }
+                Job::Reconcile(position, answer) => {
+                    self.writer.follow_swaps(topic, self.index, Some(position)).await?;
+                    self.answer(answer, Ok(()))?;
                 }
                 Job::KeepUp => {}
             }

@@ -51,7 +51,7 @@ impl Partition {
 
         let started = Instant::now();
         let mut writer = take_over(topic.make_partition(index).await?).await?;
-        if let Err(error) = writer.follow_swaps(&topic, index).await {
+        if let Err(error) = writer.follow_swaps(&topic, index, None).await {
             if let Err(error) = writer.close().await {
                 // One report is enough.
                 let _ = supervisor.failures.try_send(error);
@@ -108,6 +108,16 @@ impl Partition {
         result.await
     }
 
+    /// Skips past a consumer's position, if the partition may have given out that offset elsewhere.
+    pub(crate) async fn reconcile(&self, topic: Arc<Topic>, position: i64) -> Result<()> {
+        if matches!(self.role, Role::ReadOnly { .. }) {
+            return Ok(());
+        }
+        let (answer, result) = channel();
+        self.send(topic, Job::Reconcile(position, answer));
+        result.await
+    }
+
     /// Enforces retention and compacts soon, if that is due.
     pub(crate) fn maintain(&self, topic: Arc<Topic>) {
         self.send(topic, Job::KeepUp);
@@ -121,7 +131,7 @@ impl Partition {
     }
 }
 
-fn channel() -> (Answer<i64>, impl Future<Output = Result<i64>>) {
+fn channel<T>() -> (Answer<T>, impl Future<Output = Result<T>>) {
     let (answer, result) = oneshot::channel();
     (answer, async { result.await.unwrap_or_else(|_| Err(Code::NotLeaderOrFollower.into())) })
 }

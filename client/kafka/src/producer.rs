@@ -256,7 +256,7 @@ impl Producer {
         schedule.count_append(batch.bytes().len());
 
         let appended = async {
-            writer.follow_swaps(&self.topic, partition).await?;
+            writer.follow_swaps(&self.topic, partition, None).await?;
             if is_upkeep_due {
                 self.keep_up(&mut writer).await?;
             }

@@ -9,7 +9,7 @@ use weft_client::{Expect, Ino, Refusal, Revision, SetAttr, VolumeId, mirrors};
 use crate::Code;
 use crate::dir::Dir;
 use crate::error::{Error, Result, found};
-use crate::log::{Reader, Writer};
+use crate::log::{Birth, Reader, Writer};
 use crate::settings::{Given, Settings};
 
 /// The most partitions of a topic.
@@ -45,6 +45,8 @@ pub struct Config {
 struct Stored {
     format: u32,
     id: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    birth: Option<Birth>,
     #[serde(flatten)]
     config: Config,
     #[serde(default, skip_serializing_if = "Given::is_empty")]
@@ -52,9 +54,9 @@ struct Stored {
 }
 
 impl Stored {
-    fn new(id: u32, settings: &Settings, was_compacted: bool) -> Stored {
+    fn new(id: u32, birth: Option<Birth>, settings: &Settings, was_compacted: bool) -> Stored {
         let format = if was_compacted || settings.is_compacted() { COMPACTED_FORMAT } else { FORMAT };
-        Stored { format, id, config: settings.config().clone(), settings: settings.beyond_config() }
+        Stored { format, id, birth, config: settings.config().clone(), settings: settings.beyond_config() }
     }
 
     fn parse(json: &[u8]) -> serde_json::Result<Stored> {
@@ -94,6 +96,7 @@ pub struct Topic {
     revision: Revision,
     /// Tells it from earlier topics of the same name.
     pub(crate) id: u32,
+    pub(crate) birth: Option<Birth>,
     pub(crate) dir: Dir,
     /// In a mirror or a snapshot: a number that changes with the content.
     pub(crate) read_only: Option<u64>,
@@ -167,6 +170,22 @@ impl Topic {
             }
         };
         Writer::create(&dir).await.map(|()| dir)
+    }
+
+    /// Its directory in another volume of its space. A clone keeps the inode numbers of its origin.
+    pub(crate) async fn dir_in(&self, volume: VolumeId) -> Result<Dir> {
+        let client = self.dir.volume.client();
+        // Opening a deleted volume would wait for it to become ready.
+        let map = client.refresh_map().await?;
+        if !map.volumes.iter().any(|other| other.id == volume && other.ready && !other.deleting) {
+            return Err(Code::UnknownTopicOrPartition.into());
+        }
+
+        let dir = Dir { volume: client.volume_by_id(volume).await?.unfenced(), ..self.dir.clone() };
+        match dir.read(CONFIG).await? {
+            Some((_, json)) if Stored::parse(&json).is_ok_and(|stored| stored.id == self.id) => Ok(dir),
+            _ => Err(Code::UnknownTopicOrPartition.into()),
+        }
     }
 
     /// Raises the topic's format to one in which offsets may lack their records.
@@ -247,6 +266,7 @@ impl Topics {
             settings,
             revision,
             id: stored.id,
+            birth: stored.birth,
             read_only: shown(&dir).await?,
             dir,
         })
@@ -309,7 +329,8 @@ impl Topics {
             .try_collect::<()>()
             .await?;
 
-        match dir.write_json(CONFIG, Expect::Absent, &Stored::new(rand::random(), settings, false)).await {
+        let stored = Stored::new(rand::random(), Birth::of_new(dir).await?, settings, false);
+        match dir.write_json(CONFIG, Expect::Absent, &stored).await {
             Err(error) if matches!(error.refusal(), Some(Refusal::Exists { .. })) => Err(exists("already exists")),
             Err(error) => Err(error),
             Ok(_) => self.open(name).await,
@@ -327,7 +348,8 @@ impl Topics {
                 .try_collect::<Vec<_>>()
                 .await?;
 
-            if Stored::new(topic.id, &settings, topic.was_compacted).replace(&topic.dir, topic.revision).await? {
+            let stored = Stored::new(topic.id, topic.birth, &settings, topic.was_compacted);
+            if stored.replace(&topic.dir, topic.revision).await? {
                 return self.open(name).await;
             }
         }

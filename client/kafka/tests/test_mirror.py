@@ -45,6 +45,14 @@ def test_a_consumer_on_the_mirror_gets_every_record():
         assert failed_over.committed([TopicPartition("sensors", 0)], 30)[0].offset == 1
         failed_over.close()
         assert send(cloud.config, "sensors", ["v"], partition=0) == [len(sent) // 2]
+
+        # As if it had read records at the edge that never reached the mirror.
+        ahead = Consumer(cloud.config | {"group.id": "ahead", "auto.offset.reset": "error"})
+        ahead.assign([TopicPartition("sensors", 1, len(sent))])
+        until(lambda: ahead.get_watermark_offsets(TopicPartition("sensors", 1), 30)[1] > len(sent), 30)
+        send(cloud.config, "sensors", ["new"], partition=1)
+        assert take(ahead, 1)[0].value() == b"new"
+        ahead.close()
     with Gateway() as restarted:
         consumer = Consumer(restarted.config | {"group.id": "g"})
         assert consumer.committed([TopicPartition("sensors", 0)], 30)[0].offset == len(sent) // 2

@@ -6,6 +6,7 @@ import time
 
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from conftest import Gateway, read, send, stored, take, until, weft, weft_json
+from raw import Client, batch
 
 
 def end(gateway):
@@ -51,8 +52,9 @@ def test_a_running_consumer_gets_every_new_record():
             missing -= {message.value() for message in consumer.consume(15, 0.1)}
         consumer.commit(asynchronous=False)
 
-        # The former member would hold up the rebalance for its whole session.
-        weft("volume", "promote", "undone", "--as", "streams")
+    # The former member would hold up the rebalance for its whole session.
+    weft("volume", "promote", "undone", "--as", "streams")
+    with Gateway(address=gateway.address):
         assert send(gateway.config, "t", ["last"]) == [35]
         until(lambda: consumer.poll(0.1) is None and committed(consumer, 36))
         consumer.close()
@@ -99,7 +101,7 @@ def test_no_offset_is_given_out_twice(name: str) -> None:
 
     weft("mkdir", "/kept")
     weft("snapshot", "rollback", f"{name}@one", "--keep", "first", "--at", "/kept/t")
-    assert [produce(("--streams", "/kept")), produce(), produce()] == [3, 3, 4]
+    assert [produce(), produce(("--streams", "/kept")), produce()] == [3, 4, 4]
     weft("volume", "promote", "first", "--as", name)
     assert produce() == 5
 
@@ -112,14 +114,59 @@ def test_no_offset_is_given_out_twice(name: str) -> None:
     with Gateway(*streams) as gateway:
         assert len(read(gateway.config, "t", 5)) == 5
         weft("volume", "quota", name, "--bytes", "1G")
-        assert produce() == 6 + 2**31
-        assert [message.offset() for message in read(gateway.config, "t", 6)] == [0, 1, 2, 3, 5, 6 + 2**31]
+        assert produce() == 6 + 4 * 2**31
+        assert [message.offset() for message in read(gateway.config, "t", 6)] == [0, 1, 2, 4, 5, 6 + 4 * 2**31]
 
         consumer = Consumer(gateway.config | {"group.id": "g"})
         assert committed(consumer, 1)
         consumer.close()
     assert weft_json("stream", "show", "t", *streams)["records"] == 6
     assert weft("stream", "groups", *streams).split()[-2] == "5"
+
+
+def test_deleted_logs_never_overlap(name: str) -> None:
+    streams = ("--streams", f"/{name}")
+
+    def produce(topic: str = "t") -> int:
+        weft("stream", "produce", topic, *streams, input="value\n")
+        return stored(topic, *streams)[-1]["offset"]
+
+    weft("volume", "create", name)
+    weft("stream", "create", "t", *streams)
+    weft("snapshot", "create", f"{name}@unused")
+    for clone in ("one", "two"):
+        weft("volume", "clone", f"{name}@unused", clone)
+    weft("stream", "create", "own", "--streams", "/two")
+    offsets = [produce()]
+
+    # The origin cannot be deleted while it has clones.
+    weft("volume", "promote", "one", "--as", name)
+    weft("stream", "delete", "t", "--streams", "/one", "--yes")
+    offsets.append(produce())
+    weft("volume", "promote", "two", "--as", name)
+    weft("volume", "delete", "two", "--yes")
+    assert [*offsets, produce()] == [0, 2**31, 2 * 2**31]
+
+    weft("stream", "create", "new", *streams)
+    assert [produce("own"), produce("new")] == [0, 0]
+
+
+def test_a_gateway_misses_a_promotion_and_its_undo(name: str) -> None:
+    # A gateway does not watch a topic that is a volume of its own.
+    streams = ("--streams", f"/{name}")
+    weft("mkdir", f"/{name}")
+    weft("mkdir", "/missed")
+    weft("volume", "create", name, "--at", f"/{name}/t")
+    weft("stream", "create", "t", *streams)
+    weft("snapshot", "create", f"{name}@empty")
+    weft("volume", "clone", f"{name}@empty", "missed", "--at", "/missed/t")
+    weft("stream", "produce", "t", "--streams", "/missed", input="a\nb\nc\n")
+
+    with Gateway(*streams) as gateway:
+        assert Client(gateway, "t").produce(batch(b"first")) == (0, 0)
+        for _ in range(2):
+            weft("volume", "promote", "missed", "--as", name)
+        assert send(gateway.config, "t", ["last"]) == [3]
 
 
 def test_the_command_follows_from_where_it_was(name: str) -> None:

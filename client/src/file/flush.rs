@@ -18,7 +18,6 @@ use super::map::Map;
 use super::plan::{self, Planner};
 use super::state::{FileState, Inner, Pending, changes_permissions, merge_setattr};
 use crate::error::{Error, Result};
-use crate::fence::Target;
 use crate::lease::Uploading;
 
 impl FileState {
@@ -411,7 +410,7 @@ impl FileState {
 
     async fn apply(&self, cred: &Cred, op: &Op) -> Result<Outcome> {
         self.session.check()?;
-        let target = Target { volume: self.volume.id, slot: self.lock().slot };
+        let target = self.lock().target;
         self.shared.apply_in(&self.session, cred, target, op).await.map_err(Error::from)
     }
 }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::ids::{Epoch, Ino, VolumeId};
 use weft_core::limits::MAX_MAP;
-use weft_core::namespace::inode::{Attr, Extent, SlotRef};
+use weft_core::namespace::inode::{Attr, Extent};
 use weft_core::namespace::op::{SetAttr, SetTime};
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
@@ -22,6 +22,7 @@ use super::map::Map;
 use crate::chunks::StoredChunk;
 use crate::client::Shared;
 use crate::error::{Error, Result};
+use crate::fence::Target;
 use crate::session::Session;
 use crate::volume::Volume;
 
@@ -67,7 +68,7 @@ pub(super) struct Inner {
     /// Set while the buffer of a closed file waits for a new credential.
     pub(super) kept: Option<Kept>,
     /// The slot that the volume must be in for a change to be applied: see [`Volume::fence_file`].
-    pub(super) slot: Option<SlotRef>,
+    pub(super) target: Target,
     /// The bytes currently charged to the client's budget.
     accounted: u64,
 }
@@ -288,7 +289,7 @@ impl FileState {
                     errors: BackgroundErrors::default(),
                     has_pages: false,
                     kept: None,
-                    slot: None,
+                    target: info.id.into(),
                     accounted: 0,
                 }),
                 commit: tokio::sync::Mutex::new(()),
@@ -324,8 +325,8 @@ impl FileState {
         result
     }
 
-    pub(crate) fn set_slot(&self, slot: Option<SlotRef>) {
-        self.lock().slot = slot;
+    pub(crate) fn set_target(&self, target: Target) {
+        self.lock().target = target;
     }
 
     pub(crate) fn ended(&self) -> bool {

@@ -177,6 +177,7 @@ async fn locate(cx: &Context, request: &FetchRequest) -> (Vec<Result<Found>>, Ve
                 if asked.fetch_offset > end {
                     // The consumer may have seen a newer leader, and would lose its position.
                     cx.broker.confirm(topic).await?;
+                    partition.reconcile(topic.clone(), asked.fetch_offset).await?;
                 }
 
                 let slice =
@@ -192,7 +193,7 @@ async fn locate(cx: &Context, request: &FetchRequest) -> (Vec<Result<Found>>, Ve
     (all, growing)
 }
 
-async fn open<'a>(cx: &Context, topic: &'a Result<Arc<Topic>>, index: i32) -> Result<(&'a Topic, Arc<Partition>)> {
+async fn open<'a>(cx: &Context, topic: &'a Result<Arc<Topic>>, index: i32) -> Result<(&'a Arc<Topic>, Arc<Partition>)> {
     let topic = topic.as_ref().map_err(Clone::clone)?;
     Ok((topic, cx.broker.partition(topic, index).await?))
 }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -18,6 +18,7 @@ use super::stored::{Offsets, Stored, file_name};
 use crate::Code;
 use crate::dir::Dir;
 use crate::error::{Error, Result, found};
+use crate::log::arrival;
 
 /// Groups in memory. One without members is dropped within a second.
 const MAX_GROUPS: usize = 10_000;
@@ -28,8 +29,10 @@ const POLL: Duration = Duration::from_millis(100);
 
 pub(crate) struct Coordinator {
     pub(crate) dir: Dir,
-    /// The version of the cluster map when the gateway came here from another volume, or 0.
+    /// The map version of the swap that brought the volume to its path, or 0.
     arrived: u64,
+    /// The map version up to which there has been no further swap.
+    checked: AtomicU64,
     slots: Mutex<HashMap<String, Arc<Slot>>>,
 }
 
@@ -37,6 +40,7 @@ pub(crate) struct Coordinator {
 pub(crate) struct Slot {
     dir: Dir,
     file: String,
+    arrived: u64,
     loaded: Instant,
     /// Its offsets are the durable ones.
     stored: Mutex<Stored>,
@@ -50,14 +54,29 @@ pub(crate) fn home(dir: &Dir) -> String {
     format!("{}-{}", dir.volume.client().cluster_map().site, dir.volume.id())
 }
 
-fn map_version(dir: &Dir) -> u64 {
-    dir.volume.client().cluster_map().version
-}
-
 impl Coordinator {
-    pub(crate) fn new(dir: Dir, has_moved: bool) -> Coordinator {
-        let arrived = if has_moved { map_version(&dir) } else { 0 };
-        Coordinator { dir, arrived, slots: Mutex::default() }
+    pub(crate) async fn new(dir: Dir) -> Result<Coordinator> {
+        let history = dir.volume.slot_history().await?;
+        Ok(Coordinator {
+            dir,
+            arrived: arrival(&history),
+            checked: history.map_version.into(),
+            slots: Mutex::default(),
+        })
+    }
+
+    /// Fails if the volume has left its path, even if it is back.
+    pub(crate) async fn check_swaps(&self) -> Result<()> {
+        if self.dir.volume.client().cluster_map().version == self.checked.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+
+        let history = self.dir.volume.slot_history().await?;
+        if arrival(&history) != self.arrived {
+            return Err(Error::new(Code::NotLeaderOrFollower, "its topics were rolled back or promoted"));
+        }
+        self.checked.store(history.map_version, Ordering::Relaxed);
+        Ok(())
     }
 
     /// A group that does not exist is empty, and has no file until it changes.
@@ -71,7 +90,7 @@ impl Coordinator {
         let mut stored = stored.unwrap_or_default();
         stored.settle_in(&home(&self.dir));
         // After a rollback is undone, the file lists members that have since joined under other ids.
-        if stored.map_version < self.arrived && !stored.group.members.is_empty() {
+        if stored.arrived < self.arrived && !stored.group.members.is_empty() {
             stored.drop_members();
         }
         stored.group.resume(0);
@@ -87,6 +106,7 @@ impl Coordinator {
         let slot = Arc::new(Slot {
             dir: self.dir.clone(),
             file: file_name(group)?,
+            arrived: self.arrived,
             loaded: Instant::now(),
             stored: Mutex::new(stored),
             changed: Notify::new(),
@@ -228,7 +248,7 @@ impl Slot {
             group.dirty = false;
             Ok(group.clone())
         })?;
-        let stored = Stored { group, offsets, home: home(&self.dir), map_version: map_version(&self.dir) };
+        let stored = Stored { group, offsets, home: home(&self.dir), arrived: self.arrived };
 
         match self.dir.write_vital(&self.file, revision.map_or(Expect::Absent, Expect::Entry), &stored).await {
             Ok(written) => {

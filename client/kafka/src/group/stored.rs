@@ -24,9 +24,9 @@ pub(crate) struct Stored {
     /// The site and the volume in which it was written; empty in files of Weft 0.2.
     #[serde(default)]
     pub(crate) home: String,
-    /// The version of the cluster map at that time.
+    /// The map version of the swap that had brought that volume to its path, or 0.
     #[serde(default)]
-    pub(crate) map_version: u64,
+    pub(crate) arrived: u64,
 }
 
 /// By topic: its [id](crate::topic::Topic::id), and the offset of each partition.

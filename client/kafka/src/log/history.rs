@@ -1,86 +1,125 @@
 //! Keeps a partition from reusing offsets after a rollback or a promotion.
 //!
-//! A path leads to a slot, which the volumes of one space occupy in turn. The first writer after a swap reads how far
-//! the partition got in that slot in the other volumes, and skips to there. It also names itself as their successor, so
-//! that they notice when the swap is undone. All of this is in extended attributes, which a full quota does not refuse.
+//! A path leads to a slot, which the volumes of one space occupy in turn. The cluster lists their swaps. For each one
+//! that a log has not followed yet, its writer skips past the end of the log in the volume that left the slot, or takes a
+//! blind gap if it cannot read that. The state is an extended attribute, which a full quota does not refuse.
+//!
+//! Invariant: the blind gaps of a log add up to [`BLIND_GAP`] times the number of the swap that caused the last one. A
+//! log that was lost in an earlier swap has a smaller total, so it ends lower, whatever gaps it took.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::time::Duration;
 
-use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
-use weft_client::{Lock, Refusal, VolumeId};
+use weft_client::{Refusal, SlotHistory, Swap, VolumeId};
 
 use super::reader::Reader;
-use super::writer::LOCK;
+use crate::Code;
 use crate::dir::Dir;
-use crate::error::{Result, found};
+use crate::error::{Error, Result, found};
 use crate::topic::Topic;
 
 const HISTORY: &str = "user.weft.history";
-const SUCCESSOR: &str = "user.weft.successor";
-/// Skipped if the replaced log is deleted or unreadable: as many offsets as one batch can stand for.
+/// Assumed to exceed the records that a lost log had beyond this one: as many offsets as one batch can stand for.
 const BLIND_GAP: i64 = 1 << 31;
+/// The same for the tail that a failover has lost. A later blind gap must cover it.
+const FAILOVER_GAP: i64 = 1 << 28;
 /// Bounds the empty batches that a damaged attribute can ask for.
 const MAX_FLOOR: i64 = 1 << 48;
 /// Earlier gaps count towards a group's lag.
 const MAX_GAPS: usize = 64;
-/// A gateway gives up the partitions of a replaced volume within a second.
-const RESIGN_TIMEOUT: Duration = Duration::from_secs(2);
-const RESIGN_POLL: Duration = Duration::from_millis(50);
+/// A log that returns to a forgotten slot follows all its swaps again.
+const MAX_SLOTS: usize = 64;
 
-/// Where a partition has been written. Snapshots, clones and mirrors inherit it.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+/// Where a partition has been written. Snapshots, clones and mirrors inherit it. A swap is named by its map version.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct History {
     /// That of the last writer.
     location: Option<Location>,
-    /// The end of the log when its volume left each former slot.
-    left: BTreeMap<u64, i64>,
+    /// By slot: the swap before which all offsets that were given out there are below this log's next one.
+    followed: BTreeMap<u64, u64>,
+    /// The swap that caused the last blind gap.
+    blind: u64,
     /// The skipped offsets, in order. The log may not have reached the last of them yet.
     gaps: Vec<Range<i64>>,
     /// The end of the log when it last moved. It may lack batches that were acknowledged before then.
     pub(super) moved_at: i64,
+    /// The next offset when a mirror was last promoted, a standby took over or the cluster was restored.
+    failed_over_at: Option<i64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Location {
-    site: String,
+    /// The site, the space and the latest skip of numbers.
+    timeline: String,
     volume: u64,
     slot: u64,
+    /// The swap that brought the volume into the slot, or 0.
+    arrived: u64,
+}
+
+/// Where a topic was created, which rules out some volumes as earlier holders of its offsets.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Birth {
+    site: u32,
+    volume: u64,
+    /// The latest swap at that time, or 0.
+    swap: u64,
+}
+
+impl Birth {
+    /// That of a new topic. `None` if it would rule out nothing.
+    pub(crate) async fn of_new(dir: &Dir) -> Result<Option<Birth>> {
+        let swaps = dir.volume.slot_history().await?.swaps.unwrap_or_default();
+        if swaps.is_empty() && dir.volume.info().origin.is_none() {
+            return Ok(None);
+        }
+
+        let site = dir.volume.client().cluster_map().site.0;
+        Ok(Some(Birth { site, volume: dir.volume.id().0, swap: swaps.last().map_or(0, |swap| swap.map_version) }))
+    }
+}
+
+/// The swap that brought the present volume into a slot, or 0.
+pub(crate) fn arrival(slot: &SlotHistory) -> u64 {
+    slot.swaps.iter().flatten().rfind(|swap| swap.former.is_some()).map_or(0, |swap| swap.map_version)
 }
 
 impl History {
     pub(crate) async fn read(dir: &Dir) -> Result<History> {
-        Ok(read_xattr(dir, HISTORY).await?.unwrap_or_default())
+        let json = dir.xattr(dir.ino(), HISTORY).await?;
+        Ok(json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default())
     }
 
-    /// Brings the history up to date with the swaps of the volume. The caller holds the lock of the log.
-    pub(super) async fn update(topic: &Topic, index: i32, log: &Reader) -> Result<History> {
-        // A writer whose own volume has been replaced must not become a successor.
+    /// Brings the history up to date with that of the slot, and with the `position` of a consumer. The caller holds the
+    /// lock of the log.
+    pub(super) async fn update(
+        topic: &Topic,
+        index: i32,
+        log: &Reader,
+        slot: &SlotHistory,
+        position: Option<i64>,
+    ) -> Result<History> {
         let dir = &Dir { volume: log.dir.volume.fenced(), ..log.dir.clone() };
-        let here = Location::of(dir);
-        let (mut history, successor) = tokio::try_join!(History::read(dir), read_xattr::<Location>(dir, SUCCESSOR))?;
-        let successor = successor.filter(|successor| successor.shares_slot_with(&here));
-        if history.location.as_ref() == Some(&here) && successor.is_none() {
-            return Ok(history);
-        }
-
+        let here = Location::of(dir, slot);
         let end = log.offsets().end;
-        let ends = former_ends(topic, index, &here).await?;
-        let mut next = ends.values().copied().fold(end.max(history.floor()), i64::max);
-        let is_unread = |former: &Location| former.shares_slot_with(&here) && !ends.contains_key(&former.volume);
-        if history.location.iter().chain(&successor).any(is_unread) {
-            next = next.saturating_add(BLIND_GAP);
+        let stored = History::read(dir).await?;
+
+        let mut history = stored.clone();
+        if history.location.as_ref() != Some(&here) {
+            history.follow(topic, index, &here, slot.swaps.as_deref().unwrap_or_default(), end).await?;
+            history.move_to(here, end);
+        }
+        // Below feature level 12, a gateway of Weft 0.2 must still be able to read the log.
+        if let Some(position) = position
+            && slot.swaps.is_some()
+        {
+            history.skip_lost_tail(end, position)?;
         }
 
-        history.move_to(here, end, next);
-        write_xattr(dir, HISTORY, &history).await?;
-        if successor.is_some() {
-            dir.set_xattr(dir.ino(), SUCCESSOR, Bytes::new()).await?;
+        if history != stored {
+            dir.set_xattr(dir.ino(), HISTORY, serde_json::to_vec(&history).expect("it is JSON").into()).await?;
         }
         Ok(history)
     }
@@ -96,140 +135,148 @@ impl History {
         self.gaps.iter().map(overlap).fold(offsets.end - offsets.start, i64::saturating_sub).max(0)
     }
 
-    /// Records that a log that ends at `end` goes on `here`, at the offset `next`.
-    fn move_to(&mut self, here: Location, end: i64, next: i64) {
+    /// Skips the offsets that other volumes gave out in this slot.
+    async fn follow(&mut self, topic: &Topic, index: i32, here: &Location, swaps: &[Swap], end: i64) -> Result<()> {
+        // Swaps count from 1. Those of a mirror's source are unknown here.
+        let number = |version: u64| swaps.iter().position(|swap| swap.map_version == version).map_or(0, |at| at + 1);
+        let followed = |history: &History| history.followed.get(&here.slot).map_or(0, |version| number(*version));
+        let birth = topic.birth.unwrap_or_default();
+        let is_native = birth.volume == here.volume && birth.site == topic.dir.volume.client().cluster_map().site.0;
+
+        let mut next = end.max(self.floor());
+        let mut covered = followed(self).max(number(birth.swap));
+        let mut last_lost = 0;
+        for (at, swap) in swaps.iter().enumerate().rev() {
+            if at < covered {
+                break;
+            }
+            let Some(former) = swap.former.filter(|former| former.0 != here.volume) else { continue };
+
+            match accessible(read_former(topic, index, former).await)? {
+                Some((theirs, reached)) => {
+                    covered = covered.max(followed(&theirs));
+                    if reached > next {
+                        next = reached;
+                        self.blind = theirs.blind;
+                    }
+                }
+                // Only a later volume can have inherited the topic.
+                None if is_native && former.0 < birth.volume => {}
+                None => last_lost = last_lost.max(swap.map_version),
+            }
+        }
+
+        let missing_gaps = number(last_lost).saturating_sub(number(self.blind));
+        if missing_gaps > 0 {
+            next = next.saturating_add(missing_gaps as i64 * BLIND_GAP);
+            self.blind = last_lost;
+        }
+        self.skip_to(end, next)
+    }
+
+    /// Records that a log that ends at `end` goes on `here`, and has followed the swaps of that slot.
+    fn move_to(&mut self, here: Location, end: i64) {
         self.moved_at = end;
-
-        let reached = end.max(self.floor());
-        match &self.location {
-            Some(before) if before.is_in_volume_of(&here) => _ = self.left.insert(before.slot, reached),
-            _ => self.left.clear(),
+        if self.location.as_ref().is_some_and(|before| before.timeline != here.timeline) {
+            self.failed_over_at = Some(end.max(self.floor()));
         }
+
+        if self.followed.len() >= MAX_SLOTS {
+            self.followed.pop_last();
+        }
+        self.followed.insert(here.slot, here.arrived);
         self.location = Some(here);
+    }
 
-        if next > reached {
-            self.gaps.push(reached..next);
+    /// After a failover, a position past the end proves that a tail was lost. Once there are new records, the consumer
+    /// would miss them, and must get an error instead.
+    fn skip_lost_tail(&mut self, end: i64, position: i64) -> Result<()> {
+        let reached = end.max(self.floor());
+        let next = reached.saturating_add(FAILOVER_GAP);
+        if self.failed_over_at == Some(reached) && reached < position && position <= next {
+            self.skip_to(end, next)?;
         }
+        Ok(())
+    }
+
+    fn skip_to(&mut self, end: i64, next: i64) -> Result<()> {
+        let reached = end.max(self.floor());
+        if next <= reached {
+            return Ok(());
+        }
+        if next > MAX_FLOOR {
+            return Err(Error::new(Code::InvalidConfig, "the partition cannot skip more offsets: use a new topic"));
+        }
+
+        self.gaps.push(reached..next);
         if self.gaps.len() > MAX_GAPS {
             self.gaps.remove(0);
         }
+        Ok(())
     }
 }
 
 impl Location {
-    fn of(dir: &Dir) -> Location {
-        let site = dir.volume.client().cluster_map().site.to_string();
-        Location { site, volume: dir.volume.id().0, slot: dir.volume.info().slot.0 }
-    }
-
-    fn is_in_volume_of(&self, other: &Location) -> bool {
-        self.site == other.site && self.volume == other.volume
-    }
-
-    /// Whether they are two volumes that had the same path.
-    fn shares_slot_with(&self, other: &Location) -> bool {
-        self.site == other.site && self.slot == other.slot && self.volume != other.volume
+    fn of(dir: &Dir, slot: &SlotHistory) -> Location {
+        let site = dir.volume.client().cluster_map().site;
+        let info = dir.volume.info();
+        let timeline = format!("{site}-{}-{}", info.space.0, slot.skip.map_or(0, |skip| skip.count));
+        Location { timeline, volume: info.id.0, slot: info.slot.0, arrived: arrival(slot) }
     }
 }
 
-/// How far the partition got in this slot, for each other volume that can tell.
-async fn former_ends(topic: &Topic, index: i32, here: &Location) -> Result<BTreeMap<u64, i64>> {
-    let own = topic.dir.volume.info();
-    let map = topic.dir.volume.client().cluster_map();
-
-    let mut ends = BTreeMap::new();
-    for other in &map.volumes {
-        if other.space != own.space || other.id == own.id || !other.ready || other.deleting {
-            continue;
-        }
-        if let Some(end) = accessible(succeed(topic, index, other.id, here).await)?.flatten() {
-            ends.insert(other.id.0, end);
-        }
-    }
-    Ok(ends)
-}
-
-/// Becomes the successor of the partition in another volume, and returns its end. `None` if it was never in this slot.
-async fn succeed(topic: &Topic, index: i32, volume: VolumeId, here: &Location) -> Result<Option<i64>> {
-    // A clone keeps the inode numbers of its origin.
-    let volume = topic.dir.volume.client().volume_by_id(volume).await?.unfenced();
-    let dir = Dir { volume, ..topic.dir.clone() }.child(&index.to_string()).await?;
-    let there = Location::of(&dir);
+/// The history and the next offset of the partition in another volume.
+async fn read_former(topic: &Topic, index: i32, volume: VolumeId) -> Result<(History, i64)> {
+    let dir = topic.dir_in(volume).await?.child(&index.to_string()).await?;
     let history = History::read(&dir).await?;
-
-    let end = match &history.location {
-        Some(last) if !last.is_in_volume_of(&there) => None,
-        Some(last) if last.slot != here.slot => history.left.get(&here.slot).copied(),
-        Some(_) => Some(final_end(&dir).await?.max(history.floor())),
-        // Weft 0.2.1 keeps no history. Only a swap gives the older of two volumes the newer slot.
-        None if there.volume < here.volume && there.slot > here.slot => Some(final_end(&dir).await?),
-        None => None,
-    };
-
-    if end.is_some() {
-        accessible(write_xattr(&dir, SUCCESSOR, here).await)?;
-    }
-    Ok(end)
-}
-
-/// The end of a replaced log. Its writer can append until the promotion raises the fence, so it gets time to resign.
-async fn final_end(dir: &Dir) -> Result<i64> {
-    if let Some(lock) = accessible(dir.open_file(LOCK, true).await)? {
-        let deadline = Instant::now() + RESIGN_TIMEOUT;
-        while lock.conflicting_lock(Lock { owner: 0, ..Lock::WRITER }).await?.is_some() && Instant::now() < deadline {
-            tokio::time::sleep(RESIGN_POLL).await;
-        }
-    }
-    Ok(Reader::open(dir.clone()).await?.offsets().end)
+    let next = Reader::open(dir).await?.offsets().end.max(history.floor());
+    Ok((history, next))
 }
 
 /// `None` for a lasting failure, with which another volume must not block this one.
 fn accessible<T>(result: Result<T>) -> Result<Option<T>> {
-    use Refusal::{Denied, Mirrored, NotPermitted, ReadOnly};
+    use Refusal::{Denied, NotPermitted};
     match result {
-        Err(crate::Error::Refused(..)) => Ok(None),
-        Err(error) if matches!(error.refusal(), Some(Denied | NotPermitted | ReadOnly | Mirrored)) => Ok(None),
+        Err(Error::Refused(..)) => Ok(None),
+        Err(error) if matches!(error.refusal(), Some(Denied | NotPermitted)) => Ok(None),
         Err(error) if error.refusal().is_some_and(Refusal::is_offline) => Ok(None),
         result => found(result),
     }
-}
-
-async fn read_xattr<T: DeserializeOwned>(dir: &Dir, name: &'static str) -> Result<Option<T>> {
-    Ok(dir.xattr(dir.ino(), name).await?.and_then(|json| serde_json::from_slice(&json).ok()))
-}
-
-async fn write_xattr(dir: &Dir, name: &'static str, value: &impl Serialize) -> Result<()> {
-    dir.set_xattr(dir.ino(), name, serde_json::to_vec(value).expect("the value is JSON").into()).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn at(volume: u64, slot: u64) -> Location {
-        Location { site: "here".into(), volume, slot }
+    fn on(timeline: &str) -> Location {
+        Location { timeline: timeline.into(), volume: 1, slot: 1, arrived: 0 }
     }
 
     #[test]
     fn skipped_offsets_count_once_and_not_as_lag() {
         let mut history = History::default();
-        history.move_to(at(1, 1), 5, 5);
-        assert_eq!((history.floor(), history.moved_at), (0, 5));
-
-        history.move_to(at(2, 1), 10, 30);
-        history.move_to(at(3, 1), 10, 40);
-        assert_eq!((history.floor(), history.moved_at), (40, 10));
+        for (end, next, floor) in [(5, 5, 0), (10, 30, 30), (10, 40, 40)] {
+            history.skip_to(end, next).unwrap();
+            assert_eq!(history.floor(), floor);
+        }
         assert_eq!([4..10, 4..42, 20..42].map(|offsets| history.used_among(offsets)), [6, 8, 2]);
     }
 
     #[test]
-    fn a_volume_remembers_its_end_in_a_former_slot_and_its_clone_does_not() {
+    fn a_consumer_moves_the_end_only_once_between_a_failover_and_the_next_record() {
         let mut history = History::default();
-        history.move_to(at(1, 1), 0, 0);
-        history.move_to(at(1, 2), 30, 30);
-        assert_eq!(history.left, BTreeMap::from([(1, 30)]));
+        history.move_to(on("source"), 10);
+        history.skip_lost_tail(10, 15).unwrap();
 
-        history.move_to(at(3, 3), 50, 50);
-        assert!(history.left.is_empty());
+        history.move_to(on("mirror"), 10);
+        for (end, position) in [(10, 10), (10, i64::MAX), (11, 15)] {
+            history.skip_lost_tail(end, position).unwrap();
+        }
+        assert_eq!(history.floor(), 0);
+
+        for position in [15, 15 + FAILOVER_GAP] {
+            history.skip_lost_tail(10, position).unwrap();
+            assert_eq!(history.floor(), 10 + FAILOVER_GAP);
+        }
     }
 }

@@ -21,7 +21,7 @@ use crate::dir::{Dir, FILE_MODE};
 use crate::error::{Error, Result, found};
 use crate::topic::{Config, Topic};
 
-pub(super) const LOCK: &str = "lock";
+const LOCK: &str = "lock";
 /// A user who can open the lock file can block a gateway of Weft 0.2.1 or earlier.
 const LOCK_MODE: u16 = 0o660;
 /// Recovery scans at most this much, plus one group of appends.
@@ -46,6 +46,8 @@ pub struct Writer {
     checkpointed: u64,
     /// The offsets below this were given out in another volume.
     floor: i64,
+    /// The version of the cluster map up to which `floor` accounts for swaps.
+    map_version: u64,
     health: Health,
     witness: Witness,
 }
@@ -110,6 +112,7 @@ impl Writer {
             let witness = Witness { position, bytes, seen: Instant::now() };
 
             let marks = Marks::read(&dir).await?;
+            let map_version = dir.volume.client().cluster_map().version;
             let reader = Arc::new(Reader::new(dir, full, last, marks));
             Ok(Writer {
                 reader,
@@ -117,6 +120,7 @@ impl Writer {
                 producers,
                 checkpointed,
                 floor: 0,
+                map_version,
                 health: Health::Good,
                 witness,
             })
@@ -130,10 +134,17 @@ impl Writer {
     }
 
     /// Skips the offsets that the partition gave out in volumes that this one has replaced, and lets producers be ahead
-    /// of a log that has moved. Call it before the first append.
-    pub(crate) fn follow_swaps<'a>(&'a mut self, topic: &'a Topic, index: i32) -> BoxFuture<'a, Result<()>> {
+    /// of a log that has moved. Call it before the first append, and with a consumer's `position` that is past the end.
+    pub(crate) fn follow_swaps<'a>(
+        &'a mut self,
+        topic: &'a Topic,
+        index: i32,
+        position: Option<i64>,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let history = History::update(topic, index, &self.reader).await?;
+            let slot = self.reader.dir.volume.slot_history().await?;
+            let history = History::update(topic, index, &self.reader, &slot, position).await?;
+            self.map_version = slot.map_version;
             self.producers.expect_gaps(history.moved_at);
             self.floor = history.floor();
             if self.floor <= self.reader.offsets().end {
@@ -188,7 +199,8 @@ impl Writer {
         }
 
         // The segment is open on behalf of the topic's path, and must not outlast a rollback as other open files do.
-        self.reader.dir.volume.fence_file(&file);
+        // Nor one that was undone, after which `floor` is too low.
+        self.reader.dir.volume.fence_file_at(&file, self.map_version);
 
         self.health = Health::InDoubt;
         if let Err(error) = write(&file, size, &accepted).await {

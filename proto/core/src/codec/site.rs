@@ -3,7 +3,7 @@
 use super::wire::{code_enum, code_struct};
 use crate::site::numbers::NumberSkip;
 use crate::site::peers::{PeerCommand, PeerSite};
-use crate::site::promotion::{Promotion, PromotionCommand, PromotionStage};
+use crate::site::promotion::{Promotion, PromotionCommand, PromotionStage, SlotSwap};
 use crate::site::records::SiteHead;
 use crate::site::trash::{Deleted, TrashCommand};
 use crate::site::{
@@ -48,6 +48,7 @@ code_enum!(PromotionCommand {
     3 => Fenced { volume, map_version, kept_quotas },
     4 => Finish { volume },
 });
+code_struct!(SlotSwap { map_version, promoted, former });
 code_struct!(Promotion { promoted, former, rollback, stage });
 code_enum!(PromotionStage { 1 => Cloned, 2 => Swapped { map_version, is_resumable }, 3 => Fenced { kept_quotas } });
 code_enum!(TrashCommand {

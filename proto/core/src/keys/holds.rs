@@ -1,4 +1,4 @@
-//! Keys of what the system group keeps for the releases and pins of a space.
+//! Keys of what the system group keeps for the releases, pins and swaps of a space.
 
 use bytes::Bytes;
 
@@ -10,6 +10,7 @@ pub(super) const SPACE_HOLDS: u8 = 172;
 const PURGED_SLOT: u8 = 1;
 const PIN_HOLDER: u8 = 2;
 const MIRROR_DEPENDENTS: u8 = 3;
+const SLOT_SWAP: u8 = 4;
 
 fn of_space(space: SpaceId) -> Key {
     Key::of(SITE).u8(SPACE_HOLDS).u64(space.0)
@@ -43,4 +44,14 @@ pub(crate) fn site_mirror_dependents(space: SpaceId, site: u64, mirror: SpaceId)
 /// Each [`site_mirror_dependents`] of a space.
 pub(crate) fn site_all_mirror_dependents(space: SpaceId) -> KeyRange {
     prefixed(&of_space(space).u8(MIRROR_DEPENDENTS).done())
+}
+
+/// The swap that the map with this version was the first to show.
+pub(crate) fn site_slot_swap(space: SpaceId, map_version: u64) -> Bytes {
+    of_space(space).u8(SLOT_SWAP).u64(map_version).done()
+}
+
+/// Each [`site_slot_swap`] of a space.
+pub(crate) fn site_slot_swaps(space: SpaceId) -> KeyRange {
+    prefixed(&of_space(space).u8(SLOT_SWAP).done())
 }

@@ -8,11 +8,13 @@
 //!    group sees to that, with or without the client.
 //! 4. The client updates the catalog, and removes the record. Until then a repeated command resumes the promotion.
 
+use std::ops::ControlFlow;
+
 use super::records::{self, SiteHead};
 use super::{SiteOutcome, Volume, clone};
 use crate::governance::audit::Event;
 use crate::governance::{self, Change};
-use crate::ids::{Epoch, PrincipalId, VolumeId};
+use crate::ids::{Epoch, PrincipalId, SlotId, SpaceId, VolumeId};
 use crate::namespace::clone::Origin;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
@@ -72,6 +74,46 @@ impl Promotion {
     }
 }
 
+/// The lasting record of a promotion. It outlives both volumes, and goes with the last volume of their space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SlotSwap {
+    /// The first version of the map that shows it.
+    pub map_version: u64,
+    /// The promoted volume, and the slot that it left.
+    pub promoted: (VolumeId, SlotId),
+    /// The replaced volume, and the slot that it left.
+    pub former: (VolumeId, SlotId),
+}
+
+impl SlotSwap {
+    /// The volume that left this slot, if one did.
+    pub fn volume_leaving(&self, slot: SlotId) -> Option<VolumeId> {
+        [self.promoted, self.former].into_iter().find(|(_, left)| *left == slot).map(|(volume, _)| volume)
+    }
+}
+
+/// The swaps in a space, oldest first. `None` while one of them waits for its fence.
+///
+/// # Errors
+/// The store failed.
+pub fn fenced_swaps(view: &dyn View, space: SpaceId) -> Result<Option<Vec<SlotSwap>>, ViewError> {
+    for promotion in unfinished(view)? {
+        if let PromotionStage::Swapped { map_version, .. } = promotion.stage
+            && view.get(&keys::site_slot_swap(space, map_version))?.is_some()
+        {
+            return Ok(None);
+        }
+    }
+
+    let mut swaps = Vec::new();
+    crate::namespace::records::scan(view, keys::site_slot_swaps(space), |key, value| {
+        swaps.push(records::decode(key, value)?);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(Some(swaps))
+}
+
 /// The unfinished promotions.
 ///
 /// # Errors
@@ -122,7 +164,7 @@ pub(super) fn forget(out: &mut Overlay<'_>, volume: VolumeId) -> Result<(), View
             out.remove(keys::site_promotion(promotion.promoted));
         }
     }
-    Ok(())
+    governance::catalog::take_saved(out, volume).map(drop)
 }
 
 fn store(out: &mut Overlay<'_>, promotion: &Promotion) {
@@ -176,7 +218,10 @@ fn swap(
     }
 
     if let Some((new, old)) = records::volume(out, promoted)?.zip(records::volume(out, former)?) {
-        governance::catalog::follow_promotion(out, old.slot, new.slot)?;
+        governance::catalog::follow_promotion(out, &new, &old)?;
+
+        let swap = SlotSwap { map_version: head.version, promoted: (promoted, old.slot), former: (former, new.slot) };
+        out.put(keys::site_slot_swap(new.space, head.version), codec::encode(&swap));
     }
 
     let stage = PromotionStage::Swapped { map_version: head.version, is_resumable };

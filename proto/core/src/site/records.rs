@@ -111,6 +111,6 @@ pub(crate) fn table<T: Code>(view: &dyn View, sample: &[u8]) -> Result<Vec<T>, V
     found
 }
 
-fn decode<T: Code>(key: &[u8], bytes: &Bytes) -> Result<T, ViewError> {
+pub(super) fn decode<T: Code>(key: &[u8], bytes: &Bytes) -> Result<T, ViewError> {
     codec::decode(bytes).map_err(|err| ViewError(format!("record {key:02x?}: {err}")))
 }
