@@ -57,6 +57,8 @@ fn site_class(table: u8) -> Option<Class> {
         80 | 81 | 83..=85 => Some(Class::Cluster),
         // Governance: rules, requests, the audit trail, the catalog, releases, proposals and erasures.
         160..=170 => Some(Class::Cluster),
+        // The catalog entries of replaced volumes.
+        131 | 132 => Some(Class::Cluster),
         // The holders of pins, and the dependents at other sites.
         super::holds::SPACE_HOLDS => Some(Class::Cluster),
         // Tiers and their rules, the directory of sites, and the origins of policies.

@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes};
 use super::{CUTS, DIRENT, EXTENT, INODE, Key, KeyRange, LEASES, SITE, VOLUME, XATTR, prefixed, table};
 use crate::codec::CodecError;
 use crate::codec::wire::{Code, Reader};
-use crate::ids::{Epoch, VolumeId};
+use crate::ids::{Epoch, Ino, VolumeId};
 use crate::name::Name;
 
 /// Outside the per-volume tables, so that a leader finds all pending work with one scan.
@@ -39,6 +39,16 @@ impl Key {
 /// The fence of a volume.
 pub(crate) fn fence(volume: VolumeId) -> Bytes {
     Key::of(FENCES).u64(volume.0).done()
+}
+
+/// A replaced volume, whose catalog entries have stayed in its former slot.
+pub(crate) fn site_replaced(volume: VolumeId) -> Bytes {
+    Key::of(SITE).u8(131).u64(volume.0).done()
+}
+
+/// A catalog entry of a replaced volume that has been overwritten since.
+pub(crate) fn site_saved_entry(volume: VolumeId, dir: Ino) -> Bytes {
+    Key::of(SITE).u8(132).u64(volume.0).u64(dir.0).done()
 }
 
 /// The unfinished promotion of a volume.
@@ -286,7 +296,6 @@ pub(crate) fn leases_of(volume: VolumeId) -> KeyRange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::Ino;
     use crate::keys;
 
     const VOLUME_7: VolumeId = VolumeId(7);

@@ -271,4 +271,13 @@ async fn the_catalog_follows_a_bare_promotion(cluster: &Cluster, client: &Client
 
     client.promote(&client.volume("try").await.unwrap(), "ml").await.unwrap();
     assert_eq!(described(Cred::root()).await, before);
+
+    // Both volumes give the same inode number to a directory of their own.
+    shell.run(
+        "weft volume create u; weft snapshot create u@s; weft volume clone u@s u0; weft mkdir /u/a
+        weft catalog add /u/a; weft volume promote u0; weft mkdir /u/b; weft catalog add /u/b",
+    );
+    for dir in ["a", "b", "a"] {
+        shell.run(&format!("weft volume promote u0 --as u; weft catalog show /u/{dir}"));
+    }
 }
