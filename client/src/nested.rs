@@ -3,7 +3,7 @@
 //! A junction is a directory entry, so a clone has those of its snapshot. Before a promotion, it gets those that the
 //! replaced volume has now. That volume is only read, so an interrupted attempt loses nothing and can be repeated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::BoxFuture;
 use weft_core::entry::Cred;
@@ -13,9 +13,11 @@ use weft_core::name::{Name, XattrName};
 use weft_core::namespace::inode::{Attr, Dirent, Kind, SlotRef};
 use weft_core::namespace::op::{SetAttr, XattrMode};
 use weft_core::namespace::query::{Answer, Found, Query};
+use weft_core::namespace::snapshot::Snapshot;
 use weft_core::refusal::Refusal;
 use weft_core::site::{ROOT_VOLUME, VolumeState};
 
+use crate::diff::ChangeKind;
 use crate::error::{Error, Result};
 use crate::snapshot::HandleState;
 use crate::volume::Volume;
@@ -23,6 +25,8 @@ use crate::volume::Volume;
 /// The mode of a new directory until it has its owner and ACLs.
 const UNFINISHED_MODE: u16 = 0;
 const SEARCH_BITS: u16 = 0o111;
+/// The search bits of all but the owner. With an ACL, the group's is its mask.
+const SHARED_SEARCH_BITS: u16 = 0o011;
 
 /// The junctions that a promotion carries over.
 pub(crate) struct NestedVolumes {
@@ -39,6 +43,13 @@ struct Junction {
     slot: SlotRef,
 }
 
+/// The junctions that were found in a volume.
+struct Search {
+    junctions: Vec<Junction>,
+    /// False if a directory was left out.
+    is_complete: bool,
+}
+
 impl NestedVolumes {
     /// Gives `promoted` the junctions of `former`. Those that were created in `promoted` itself stay.
     ///
@@ -46,15 +57,18 @@ impl NestedVolumes {
     /// `InUse` if a nested volume cannot keep its path.
     pub(crate) fn carry(former: Volume, promoted: Volume) -> BoxFuture<'static, Result<NestedVolumes>> {
         Box::pin(async move {
-            let carried = junctions_in(&former).await?;
-            let present = junctions_in(&promoted).await?;
+            let Search { junctions: carried, is_complete } = junctions_in(&former).await?;
+            let present = junctions_in(&promoted).await?.junctions;
             let nested = NestedVolumes { former, promoted, carried };
 
             for junction in present.iter().filter(|junction| !nested.carried.contains(junction)) {
-                nested.remove_if_outdated(junction).await.map_err(|error| nested.explain(junction, error))?;
+                // Only a complete search proves that a junction was removed.
+                if is_complete || nested.is_carried(junction.slot) {
+                    nested.check(junction, nested.remove_if_outdated(junction).await)?;
+                }
             }
             for junction in nested.carried.iter().filter(|junction| !present.contains(junction)) {
-                nested.attach(junction).await.map_err(|error| nested.explain(junction, error))?;
+                nested.check(junction, nested.attach(junction).await)?;
             }
             Ok(nested)
         })
@@ -63,9 +77,9 @@ impl NestedVolumes {
     /// After the swap, carries the junctions that were created meanwhile.
     pub(crate) fn catch_up(self) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
-            for junction in junctions_in(&self.former).await? {
+            for junction in junctions_in(&self.former).await?.junctions {
                 if !self.is_carried(junction.slot) {
-                    self.attach(&junction).await.map_err(|error| self.explain(&junction, error))?;
+                    self.check(&junction, self.attach(&junction).await)?;
                 }
 
                 // The clone was attached in the volume that has its slot now, which would contain itself.
@@ -113,7 +127,7 @@ impl NestedVolumes {
         let root = Cred::root();
         let mut original = self.former.getattr(&root, Ino::ROOT).await?;
         let mut dir = self.promoted.getattr(&root, Ino::ROOT).await?;
-        check_no_wider(&dir, &original)?;
+        self.check_not_exposed(junction, &dir, &original).await?;
 
         for name in &junction.dirs {
             original = directory(self.former.lookup(&root, original.ino, name.clone()).await?)?;
@@ -124,7 +138,7 @@ impl NestedVolumes {
             if dir.mode & 0o777 == UNFINISHED_MODE && dir.btime >= self.promoted.info.created {
                 dir = self.copy_permissions(&original, &dir).await?;
             }
-            check_no_wider(&dir, &original)?;
+            self.check_not_exposed(junction, &dir, &original).await?;
         }
 
         match self.occupant(dir.ino, &junction.name).await? {
@@ -134,14 +148,25 @@ impl NestedVolumes {
         }
     }
 
+    /// Fails if a user that `original` stops may pass both `dir` and the root of the nested volume.
+    async fn check_not_exposed(&self, junction: &Junction, dir: &Attr, original: &Attr) -> Result<()> {
+        if !is_wider(dir, original) {
+            return Ok(());
+        }
+
+        let top = self.promoted.client.cross_junction(&Cred::root(), junction.slot).await?;
+        // The slot of the promoted volume is about to get other contents.
+        if top.volume.id() != self.promoted.id() && !is_wider(&top.found, original) {
+            return Ok(());
+        }
+        Err(in_use("in the new contents, a directory above it has a wider mode, or another owner or ACL"))
+    }
+
     /// Looks a name up in the promoted volume. A junction to a deleted volume makes way.
     async fn occupant(&self, dir: Ino, name: &Name) -> Result<Option<Found>> {
         let root = Cred::root();
-        let map = self.promoted.client.cluster_map();
-        let is_deleted = |slot: SlotId| map.volumes.iter().all(|volume| volume.slot != slot || volume.deleting);
-
         match self.promoted.lookup(&root, dir, name.clone()).await {
-            Ok(Found::Junction(to)) if is_deleted(to.slot) => {
+            Ok(Found::Junction(to)) if self.is_deleted(to) => {
                 self.promoted.remove_junction(&root, dir, name.clone()).await.map(|()| None)
             }
             Err(Error::Refused(Refusal::NoEntry)) => Ok(None),
@@ -151,7 +176,9 @@ impl NestedVolumes {
 
     async fn copy_permissions(&self, original: &Attr, made: &Attr) -> Result<Attr> {
         let root = Cred::root();
-        let owner = SetAttr { uid: Some(original.uid), gid: Some(original.gid), ..SetAttr::default() };
+        // An access ACL sets the permission bits, and the directory then counts as finished.
+        let mode = Some(original.mode & !0o777);
+        let owner = SetAttr { mode, uid: Some(original.uid), gid: Some(original.gid), ..SetAttr::default() };
         self.promoted.setattr(&root, made.ino, owner).await?;
 
         for (name, wanted, inherited) in [
@@ -168,6 +195,18 @@ impl NestedVolumes {
         }
 
         self.promoted.setattr(&root, made.ino, SetAttr { mode: Some(original.mode), ..SetAttr::default() }).await
+    }
+
+    fn is_deleted(&self, slot: SlotRef) -> bool {
+        self.promoted.client.cluster_map().volumes.iter().all(|volume| volume.slot != slot.slot || volume.deleting)
+    }
+
+    /// The result of carrying a junction. That of a deleted volume prevents no promotion.
+    fn check(&self, junction: &Junction, carried: Result<()>) -> Result<()> {
+        match carried {
+            Err(Error::Refused(_)) if self.is_deleted(junction.slot) => Ok(()),
+            carried => carried.map_err(|error| self.explain(junction, error)),
+        }
     }
 
     /// Adds the nested volume and the remedy to a refusal.
@@ -192,14 +231,48 @@ impl NestedVolumes {
     }
 }
 
+impl Volume {
+    /// Whether this clone differs from its snapshot by more than a rollback adds: the directories above the junctions of
+    /// the volume that it `replaces`.
+    ///
+    /// # Errors
+    /// As [`Volume::diff`] for root.
+    pub async fn has_changed_since(&self, snapshot: &Snapshot, replaces: &Volume) -> Result<bool> {
+        let mut added = BTreeSet::new();
+        let mut differences = self.diff(&Cred::root(), snapshot, None);
+        while let Some(page) = differences.page().await? {
+            if page.iter().any(|change| change.how != ChangeKind::Added || change.kind != Kind::Directory) {
+                return Ok(true);
+            }
+            added.extend(page.into_iter().map(|change| change.path));
+        }
+
+        for holder in [replaces, self] {
+            if added.is_empty() {
+                break;
+            }
+            for Junction { dirs, .. } in Box::pin(junctions_in(holder)).await?.junctions {
+                for depth in 1..=dirs.len() {
+                    added.remove(&join(&dirs[..depth]));
+                }
+            }
+        }
+        Ok(!added.is_empty())
+    }
+}
+
+fn join(names: &[Name]) -> Vec<u8> {
+    names.iter().map(Name::as_bytes).collect::<Vec<&[u8]>>().join(&b'/')
+}
+
 /// The junctions in `holder` to volumes that exist or can be undeleted.
-async fn junctions_in(holder: &Volume) -> Result<Vec<Junction>> {
+async fn junctions_in(holder: &Volume) -> Result<Search> {
     let mut volumes = holder.client.volumes().await?;
     volumes.retain(|volume| volume.name != ROOT_VOLUME && volume.state() != VolumeState::Purging);
     let mut slots: BTreeMap<SlotId, SlotRef> =
         volumes.iter().map(|volume| (volume.slot, SlotRef { space: volume.space, slot: volume.slot })).collect();
-    if let Some(found) = from_index(holder, &slots).await? {
-        return Ok(found);
+    if let Some(junctions) = from_index(holder, &slots).await? {
+        return Ok(Search { junctions, is_complete: true });
     }
 
     // A walk reads every directory, so it is only for volumes that are not at their default paths.
@@ -212,17 +285,9 @@ async fn junctions_in(holder: &Volume) -> Result<Vec<Junction>> {
         }
     }
     if slots.is_empty() {
-        return Ok(Vec::new());
+        return Ok(Search { junctions: Vec::new(), is_complete: true });
     }
-
-    match from_walk(holder, &slots).await {
-        Err(Error::Refused(Refusal::Denied | Refusal::NotPermitted)) => Err(in_use(&format!(
-            "volume {} may have nested volumes in directories that you may not list: an administrator can replace it \
-             once `weft cluster upgrade` has recorded all junctions",
-            holder.info.name
-        ))),
-        found => found,
-    }
+    from_walk(holder, &slots).await
 }
 
 /// `None` if the group has no complete index of junctions.
@@ -245,14 +310,25 @@ async fn from_index(holder: &Volume, slots: &BTreeMap<SlotId, SlotRef>) -> Resul
     Ok(Some(junctions))
 }
 
-async fn from_walk(holder: &Volume, slots: &BTreeMap<SlotId, SlotRef>) -> Result<Vec<Junction>> {
+async fn from_walk(holder: &Volume, slots: &BTreeMap<SlotId, SlotRef>) -> Result<Search> {
+    let leased = holder.client.write_leased_paths(&holder.info).await?;
     let mut junctions = Vec::new();
+    let mut is_complete = true;
     let mut pages = vec![(Ino::ROOT, Vec::new(), None)];
     while let Some((dir, dirs, after)) = pages.pop() {
+        // A listing would revoke the lease of a suspended mount. Only a tree that is being removed has junctions there.
+        if leased.contains(&*String::from_utf8_lossy(&join(&dirs))) {
+            continue;
+        }
+
         let page = match holder.readdir(&Cred::root(), dir, after, MAX_READDIR, false).await {
             // A directory that has been removed was empty.
             Err(error) if error.errno() == weft_core::refusal::errno::ESTALE => continue,
             Err(Error::Refused(Refusal::NoEntry)) => continue,
+            Err(Error::Refused(Refusal::Denied | Refusal::NotPermitted)) => {
+                is_complete = false;
+                continue;
+            }
             page => page?,
         };
         if !page.end {
@@ -271,7 +347,7 @@ async fn from_walk(holder: &Volume, slots: &BTreeMap<SlotId, SlotRef>) -> Result
             }
         }
     }
-    Ok(junctions)
+    Ok(Search { junctions, is_complete })
 }
 
 async fn directory_of(holder: &Volume, junction: &Junction) -> Result<Ino> {
@@ -289,14 +365,18 @@ fn directory(found: Found) -> Result<Attr> {
     }
 }
 
-/// Fails if `dir` may let a user pass that `original` stops.
-fn check_no_wider(dir: &Attr, original: &Attr) -> Result<()> {
-    let is_public = original.mode & SEARCH_BITS == SEARCH_BITS && original.acl.is_none();
-    let has_same_classes = (dir.uid, dir.gid, &dir.acl) == (original.uid, original.gid, &original.acl);
-    if is_public || (has_same_classes && dir.mode & !original.mode & SEARCH_BITS == 0) {
-        return Ok(());
+/// Whether `dir` may let a user pass that `original` stops.
+fn is_wider(dir: &Attr, original: &Attr) -> bool {
+    if original.mode & SEARCH_BITS == SEARCH_BITS && original.acl.is_none() {
+        return false;
     }
-    Err(in_use("in the new contents, a directory above it has a wider mode, or another owner or ACL"))
+    if dir.uid != original.uid && dir.uid != 0 {
+        return true;
+    }
+
+    let shared = dir.mode & SHARED_SEARCH_BITS;
+    let has_same_classes = (dir.gid, &dir.acl) == (original.gid, &original.acl);
+    shared != 0 && (!has_same_classes || shared & !original.mode != 0)
 }
 
 fn path_taken() -> Error {

@@ -179,7 +179,7 @@ impl Client {
             let earlier = unfinished.into_iter().find(|it| it.is_rollback_to(name, snapshot) && it.kept == kept);
             let clone = match earlier {
                 Some(earlier) if earlier.is_swapped => return self.swap(earlier.volume, name, held, scope).await,
-                Some(earlier) => self.resume_clone(&earlier, snapshot, at).await?,
+                Some(earlier) => self.resume_clone(&earlier, rollback).await?,
                 None => {
                     let new = NewVolume { for_rollback: true, ..self.new_clone(volume, snapshot, kept) };
                     self.new_volume(new, at).await?
@@ -287,19 +287,14 @@ impl Client {
     }
 
     /// The clone that an interrupted rollback has made, with its junction.
-    async fn resume_clone(
-        &self,
-        earlier: &UnfinishedPromotion,
-        snapshot: &Snapshot,
-        at: Option<&[u8]>,
-    ) -> Result<Volume> {
+    async fn resume_clone(&self, earlier: &UnfinishedPromotion, rollback: Rollback<'_>) -> Result<Volume> {
+        let Rollback { volume, snapshot, at, .. } = rollback;
         let clone = self.ready_volume(|map| map.volume(earlier.volume), &earlier.kept).await?;
         let root = Cred::root();
 
-        let first_changes = clone.diff(&root, snapshot, None).page().await;
-        let obstacle = match first_changes {
-            Ok(None) => None,
-            Ok(Some(_)) => Some("has been changed"),
+        let obstacle = match clone.has_changed_since(snapshot, volume).await {
+            Ok(false) => None,
+            Ok(true) => Some("has been changed"),
             Err(Error::Refused(Refusal::Denied | Refusal::NotPermitted)) => Some("cannot be checked for changes"),
             Err(error) => return Err(error),
         };

@@ -208,6 +208,17 @@ impl Client {
         Ok(listings)
     }
 
+    /// The paths in a volume that have a write lease. Empty if the nodes do not tell.
+    pub(crate) async fn write_leased_paths(&self, volume: &site::Volume) -> Result<BTreeSet<String>> {
+        let inodes = match self.list_volume(volume, &[], &SessionFilter::default()).await {
+            Err(Error::Refused(_)) => Vec::new(),
+            listing => listing?.inodes,
+        };
+
+        let is_leased = |inode: &pb::HeldInode| inode.holds.iter().any(|hold| hold.kind() == InodeHoldKind::WriteLease);
+        Ok(inodes.into_iter().filter(is_leased).map(|inode| inode.path.trim_start_matches('/').into()).collect())
+    }
+
     async fn list_unless_gone(&self, volume: &site::Volume, filter: &SessionFilter) -> Result<Option<Listing>> {
         match self.list_volume(volume, &[], filter).await {
             Err(Error::Refused(Refusal::NoVolume { .. })) => Ok(None),

@@ -1,11 +1,14 @@
 //! Promotions, on the leader of the system group. [`weft_core::site::promotion`] lists their steps.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use weft_core::ids::{GroupId, VolumeId};
+use weft_core::governance::{GovernAnswer, VolumeAsk};
+use weft_core::ids::{GroupId, TenantId, VolumeId};
 use weft_core::level::FeatureLevel;
+use weft_core::namespace::inode::SlotRef;
 use weft_core::refusal::Refusal;
 use weft_core::site::promotion::{self, Promotion, PromotionCommand, PromotionStage};
 use weft_core::site::{ClusterMap, SiteCommand, Volume, tenant};
@@ -14,6 +17,7 @@ use weft_proto::pb::meta_client::MetaClient;
 use weft_proto::{pb, status};
 
 use super::lead::{Act, ClusterLeader};
+use super::query::guard;
 use super::releases::{self, Fate};
 use super::service::ruled;
 use crate::governance::leader::{distribute, propose_and_distribute};
@@ -44,7 +48,10 @@ pub(super) fn promote<'a>(
         let name = request.name;
         let map = leader.map.index();
         let lost = match map.volume_named(&name).filter(|other| other.space == volume.space && other.id != volume.id) {
-            Some(other) => releases::check(leader, group, other, Fate::Replaced, request.keep_releases).await?,
+            Some(other) => {
+                check_hidden_junctions(leader, group, envelope.cred.tenant, &volume, other).await?;
+                releases::check(leader, group, other, Fate::Replaced, request.keep_releases).await?
+            }
             None => String::new(),
         };
 
@@ -78,6 +85,48 @@ pub(super) fn promote<'a>(
             _ => pb::PromoteVolumeReply { fenced: true, ..pb::PromoteVolumeReply::default() },
         })
     })
+}
+
+/// The client carries junctions over, but a tenant's administrator does not see those to other tenants' volumes. Fails
+/// unless both volumes have the same.
+async fn check_hidden_junctions(
+    leader: &ClusterLeader,
+    group: &Group,
+    caller: TenantId,
+    promoted: &Volume,
+    former: &Volume,
+) -> Result<(), Refusal> {
+    if caller.0 == 0 || group.level()? < FeatureLevel::REFERENCES {
+        return Ok(());
+    }
+
+    let map = leader.map();
+    let hidden =
+        map.volumes.iter().filter(|volume| !volume.deleting && ![TenantId(0), caller].contains(&volume.tenant));
+    let slots: Vec<SlotRef> = hidden.map(|volume| SlotRef { space: volume.space, slot: volume.slot }).collect();
+    if slots.is_empty() {
+        return Ok(());
+    }
+
+    let ask = VolumeAsk::FindJunctions(slots);
+    let mut places = Vec::new();
+    for holder in [promoted, former] {
+        match tokio::time::timeout(FENCE_TIMEOUT, guard(leader, holder, &ask)).await {
+            Ok(Ok(GovernAnswer::Junctions(found))) if found.is_complete => {
+                places.push(found.list.into_iter().map(|it| (it.slot, it.path)).collect::<BTreeSet<_>>());
+            }
+            _ => return Err(BUSY),
+        }
+    }
+    if places[0] == places[1] {
+        return Ok(());
+    }
+
+    let why = format!(
+        "that would change where another tenant's volume is attached in volume {}: ask a cluster administrator to do it",
+        former.name
+    );
+    Err(Refusal::InUse { why })
 }
 
 /// `Upkeep.Promotions`.

@@ -184,7 +184,7 @@ pub(crate) async fn roll_back(
         if !earlier.is_swapped {
             guard_releases(&volume, discard_releases, &doing).await?;
         }
-        let is_stale = earlier.is_swapped && may_differ(&volume, &then).await.doing(&doing)?;
+        let is_stale = earlier.is_swapped && may_differ(&volume, &then, &earlier.kept).await.doing(&doing)?;
 
         let kept = earlier.kept;
         let promoted = swap_with_snapshot(&fs, &volume, &then, &kept, &junction, discard_releases, &doing).await?;
@@ -213,11 +213,11 @@ pub(crate) async fn roll_back(
 }
 
 /// Whether a volume differs from a snapshot, or the caller may not compare them.
-async fn may_differ(volume: &Volume, snapshot: &Snapshot) -> weft_client::Result<bool> {
-    match volume.diff(&Cred::root(), snapshot, None).page().await {
-        Ok(changes) => Ok(changes.is_some()),
+async fn may_differ(volume: &Volume, snapshot: &Snapshot, kept: &str) -> weft_client::Result<bool> {
+    let kept = volume.client().volume(kept).await?;
+    match volume.has_changed_since(snapshot, &kept).await {
         Err(Error::Refused(Refusal::Denied | Refusal::NotPermitted)) => Ok(true),
-        Err(error) => Err(error),
+        changed => changed,
     }
 }
 

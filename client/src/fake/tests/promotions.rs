@@ -300,6 +300,12 @@ fn nested_volumes_keep_their_paths_and_the_permissions_above_them() {
         assert!(!fs.try_exists("/team/old/moved").await.unwrap());
         let dir = fs.metadata("/team/private").await.unwrap();
         assert_eq!((dir.mode, dir.uid, dir.gid), (0o750, 7, 8));
+
+        // An interrupted rollback is resumed only if its clone is unchanged.
+        let clone = team.admin.volume("team").await.unwrap();
+        assert!(!clone.has_changed_since(&team.snapshot, &team.volume).await.unwrap());
+        fs.create_dir("/team/private/more").await.unwrap();
+        assert!(clone.has_changed_since(&team.snapshot, &team.volume).await.unwrap());
     });
 }
 
@@ -321,6 +327,15 @@ fn a_rollback_is_refused_if_the_path_of_a_nested_volume_is_taken_or_more_open() 
             assert_eq!(team.writer.metadata(path).await.unwrap().volume, nested.id());
             assert!(team.admin.volume("kept").await.is_err());
             team.writer.create_dir("/before").await.unwrap();
+
+            // A deleted volume needs no path, and a private one no protection.
+            if path == "/team/old" {
+                team.admin.delete_volume("nested").await.unwrap();
+            } else {
+                let private = SetAttr { mode: Some(0o700), uid: Some(0), ..SetAttr::default() };
+                nested.setattr(&Cred::root(), Ino::ROOT, private).await.unwrap();
+            }
+            team.roll_back().await;
         }
     });
 }

@@ -9,8 +9,9 @@ use crate::governance::{Right, governs};
 use crate::ids::{Ino, SlotId, VolumeId};
 use crate::name::Name;
 use crate::namespace::fail::Fail;
-use crate::namespace::inode::{Dirent, Inode, Kind};
+use crate::namespace::inode::{Dirent, Inode, Kind, SlotRef};
 use crate::namespace::labels::ancestry;
+use crate::namespace::layers::Layers;
 use crate::namespace::names::{self, Candidate};
 use crate::namespace::{lease, records, snapshot};
 use crate::refusal::Refusal;
@@ -66,6 +67,31 @@ impl Junctions {
     /// The store failed.
     pub fn new(view: &dyn View) -> Result<Junctions, ViewError> {
         Ok(Junctions { list: Vec::new(), is_complete: names::is_complete(view)? })
+    }
+
+    /// The junctions to `slots` in one volume, with no name hidden.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn in_volume(view: &dyn View, holder: VolumeId, slots: &[SlotRef]) -> Result<Junctions, ViewError> {
+        let layers = Layers::of(view, holder)?;
+        let candidates: BTreeSet<Candidate> =
+            names::junction_candidates(view, slots)?.into_values().flatten().collect();
+
+        let mut found = Junctions::new(view)?;
+        for Candidate { slot, dir, name } in candidates {
+            if records::dirent(&layers, holder, dir, &name)? != Some(Dirent::Junction(slot)) {
+                continue;
+            }
+            let Some(dirs) = names::path_to(view, holder, dir)? else {
+                found.is_complete = false;
+                continue;
+            };
+
+            let path = dirs.into_iter().chain([name]).map(Some).collect();
+            found.list.push(Junction { slot: slot.slot, holder, path });
+        }
+        Ok(found)
     }
 }
 
