@@ -44,10 +44,17 @@ impl Inner {
 
     /// Handles a recall.
     pub(super) fn recall(&mut self, dir: Ino, now: Instant) {
-        if self.is_ending(dir) {
-            return;
+        if !self.is_ending(dir) {
+            self.begin_recall(dir, now);
         }
 
+        // A fence does not wait for an expired write lease, so its renewal must serve only the write-back.
+        if self.writes.expiry.get(&dir).is_some_and(|until| *until <= now) {
+            self.abandon(dir);
+        }
+    }
+
+    fn begin_recall(&mut self, dir: Ino, now: Instant) {
         self.stats.recalled += 1;
         if self.local.root_of(dir).is_none() {
             self.contention.remote_mutation(dir, now);

@@ -132,6 +132,11 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
         let sent = sent.into_inner();
 
         match answered {
+            // The process was stopped. The next reply repeats the recalls, and renews the leases for their uploads.
+            Ok(recalls) if !recalls.lease.is_zero() && sent.elapsed() >= recalls.lease => {
+                leases.inner.lock().expire(Instant::now());
+                leases.send_invalidations();
+            }
             Ok(recalls) => {
                 let mut giving_up = Vec::new();
                 for (volume, dir) in &recalls.recalled {

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use tokio::time::Instant;
 use weft_core::entry::Command;
 use weft_core::ids::VolumeId;
-use weft_core::image::intake::ImageStep;
 use weft_core::namespace::fence;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_proto::{convert, pb};
 
-use super::group::Group;
+use super::group::{Group, PROPOSE_TIMEOUT};
 
 /// Returns once no client can reach the volumes by an older map, at the group or under a lease. Idempotent.
 pub(super) async fn raise(group: Arc<Group>, wire: pb::FenceRequest) -> Result<pb::FenceReply, Refusal> {
@@ -24,9 +24,7 @@ pub(super) async fn raise(group: Arc<Group>, wire: pb::FenceRequest) -> Result<p
         group.propose(None, Command::Step(Step::Fence { volume: *volume, map_version })).await?;
     }
     // A lease that is granted from here on has passed the fence.
-    for volume in &volumes {
-        crate::image::step(&group, ImageStep::Evict { volume: *volume }).await?;
-    }
+    let _claim = group.recall_volumes(&volumes.into_iter().collect(), Instant::now() + PROPOSE_TIMEOUT).await?;
     if !wire.swap_settings {
         return Ok(pb::FenceReply::default());
     }

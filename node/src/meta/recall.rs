@@ -54,15 +54,49 @@ impl Group {
     /// # Errors
     /// As [`Group::recall_dir`].
     pub(crate) async fn recall_guarded(&self, deadline: Instant) -> Result<(), Refusal> {
-        let mut claim = self.claims().begin();
-        let mut leases = Vec::new();
+        let mut guarded = BTreeSet::new();
         for (volume, space) in self.read(weft_core::machine::volume_list).await? {
             if self.read_local(|view| weft_core::namespace::labels::Guard::exists(view, space))? {
-                claim.add(ClaimScope::Volume(volume));
-                leases.extend(self.read_local(|view| lease::leases_in(view, volume))?);
+                guarded.insert(volume);
             }
         }
-        self.recall_all(&leases, Requester::GROUP, deadline).await
+        self.recall_volumes(&guarded, deadline).await.map(drop)
+    }
+
+    /// Returns once no client serves the volumes under a lease, and grants none while the claim lives. An expired write
+    /// lease stays: its holder hears the recall with its next renewal, and then only writes back.
+    ///
+    /// # Errors
+    /// As [`Group::recall_dir`].
+    pub(super) async fn recall_volumes(
+        &self,
+        volumes: &BTreeSet<VolumeId>,
+        deadline: Instant,
+    ) -> Result<Claim<'_>, Refusal> {
+        let mut claim = self.claims().begin();
+        volumes.iter().for_each(|volume| claim.add(ClaimScope::Volume(*volume)));
+        if volumes.is_empty() {
+            return Ok(claim);
+        }
+
+        // Writers first, since they may downgrade to read leases.
+        self.await_writers(volumes, deadline).await?;
+
+        let mut readers = Vec::new();
+        for volume in volumes {
+            readers.extend(self.read_local(|view| lease::leases_in(view, *volume))?);
+        }
+        readers.retain(|lease| lease.shared);
+        self.recall_all(&readers, Requester::GROUP, deadline).await?;
+        Ok(claim)
+    }
+
+    /// [`Group::recall_volumes`] for one volume.
+    ///
+    /// # Errors
+    /// As [`Group::recall_dir`].
+    pub(crate) async fn recall_volume(&self, volume: VolumeId) -> Result<(), Refusal> {
+        self.recall_volumes(&[volume].into(), Instant::now() + PROPOSE_TIMEOUT).await.map(drop)
     }
 
     /// Recalls the write leases, and waits for the clients that answer. A silent one keeps its leases, because revoking
@@ -72,11 +106,16 @@ impl Group {
     /// As [`Group::recall_dir`].
     pub(crate) async fn await_write_back(&self) -> Result<(), Refusal> {
         let deadline = Instant::now() + PROPOSE_TIMEOUT;
-        let mut leases = self.read(|view| lease::write_leases(view, None)).await?;
+        let leases = self.read(|view| lease::write_leases(view, None)).await?;
         let volumes: BTreeSet<VolumeId> = leases.iter().map(|lease| lease.volume).collect();
         let mut claim = self.claims().begin();
         volumes.iter().for_each(|volume| claim.add(ClaimScope::Writers(*volume)));
+        self.await_writers(&volumes, deadline).await
+    }
 
+    /// Recalls the write leases in the volumes, and waits until each is released or has expired.
+    async fn await_writers(&self, volumes: &BTreeSet<VolumeId>, deadline: Instant) -> Result<(), Refusal> {
+        let mut leases = self.read(|view| lease::write_leases(view, None)).await?;
         let keys = |lease: &LeaseInfo| ((lease.client, lease.space), (lease.volume, lease.dir));
         loop {
             let now = Instant::now();
@@ -320,7 +359,6 @@ fn recall_scope(command: &Command, volume: VolumeId, dir: Ino) -> ClaimScope {
         Command::Step(Step::Image(_) | Step::DropVolume { .. } | Step::Mirror { .. } | Step::Rebind { .. })
         | Command::Op { op: Op::Mirror(_) | Op::Label { .. }, .. } => ClaimScope::Volume(volume),
         // Write-back batches must be applied first.
-        Command::Step(Step::SwapSettings { .. }) => ClaimScope::Writers(volume),
         Command::Op { op: Op::TakeSnapshot { .. } | Op::Pin { .. } | Op::PinFor { .. }, .. }
         | Command::SetQuota { .. } => ClaimScope::Writers(volume),
         _ => ClaimScope::Dir(volume, dir),

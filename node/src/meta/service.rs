@@ -479,6 +479,12 @@ impl MetaService {
         if watching.dirs.is_empty() || group.read_local(|view| lease::may_watch(view, watching.volume, key.1))? {
             group.leases().lock().watch(key, watching.volume, watching.dirs);
         }
+        // A new leader does not know the recalls of a fence.
+        for &(volume, dir) in &own {
+            if group.read_local(|view| fence::is_lease_outdated(view, volume, dir, envelope.map_version))? {
+                group.leases().lock().ask_back(key, (volume, dir), Instant::now());
+            }
+        }
         let mut lost: Vec<_> = held.iter().filter(|dir| !own.contains(dir)).copied().collect();
         let until = came + POLL_TIMEOUT.min(limit / 2);
         loop {

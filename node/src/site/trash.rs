@@ -7,7 +7,6 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 use weft_core::entry::Command;
 use weft_core::ids::VolumeId;
-use weft_core::image::intake::ImageStep;
 use weft_core::level::FeatureLevel;
 use weft_core::name::Name;
 use weft_core::namespace::clone;
@@ -91,7 +90,7 @@ pub(super) fn expired(system: &Group, map: &ClusterMap) -> Result<Vec<SiteComman
 pub(super) async fn evict(group: &Group, map: &ClusterMap) -> Result<(), Refusal> {
     for volume in map.volumes.iter().filter(|volume| volume.group == group.id() && volume.is_retained()) {
         if !group.read_local(|view| lease::leases_in(view, volume.id))?.is_empty() {
-            crate::image::step(group, ImageStep::Evict { volume: volume.id }).await?;
+            group.recall_volume(volume.id).await?;
         }
     }
     Ok(())

@@ -167,6 +167,14 @@ impl TestClient {
         self.until_known(|mut at| async move { at.recalls(wire()).await }).await
     }
 
+    /// The recalls for the holder of a write lease that has this version of the cluster map.
+    pub(super) async fn renew(&self, dir: Ino, map_version: u64) -> Vec<pb::InodeRef> {
+        let envelope = || Some(pb::Envelope { map_version, ..self.envelope(0) });
+        let held = || vec![convert::inode_ref(VOLUME, dir)];
+        let wire = || pb::RecallsRequest { envelope: envelope(), group: GROUP.0, held: held(), ..Default::default() };
+        self.until_known(|mut at| async move { at.recalls(wire()).await }).await.expect("the session is open").recalled
+    }
+
     /// Polls until the open invalidations differ from `open`, or the poll times out. Returns them and the recalled
     /// leases.
     pub(super) async fn watch(

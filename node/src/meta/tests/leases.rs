@@ -7,7 +7,8 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use weft_core::codec;
 use weft_core::entry::{Command, Cred, Entry};
-use weft_core::ids::{ClientId, Ino};
+use weft_core::ids::{ClientId, Ino, SpaceId, VolumeId};
+use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_TRUNCATE_EXTENTS;
 use weft_core::machine;
 use weft_core::namespace::inode::{Extent, ExtentBody};
@@ -16,8 +17,10 @@ use weft_core::namespace::op::{Commit, Op, SetAttr};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::namespace::step::Step;
+use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
+use weft_proto::convert::Envelope;
 use weft_proto::pb;
 
 use super::clients::{SPACE, TestClient, VOLUME, attach, name_of};
@@ -296,4 +299,43 @@ async fn an_unreleased_lease_does_not_block_other_background_work() {
     let given_up = holder.apply(Op::Held { items: Vec::new(), give_up: vec![dir] }).await;
     assert_eq!(given_up, Ok(Outcome::Held { refused: Vec::new() }));
     eventually("the truncation to finish", || async { pending().cuts.is_empty().then_some(()) }).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_writer_keeps_its_changes_through_a_fence_and_a_smaller_quota() {
+    let (cluster, group) = alone().await;
+    group.propose(None, Command::RaiseFeatureLevel(FeatureLevel::REFERENCES.0)).await.expect("raised");
+    let holder = TestClient::open(&cluster, 1).await;
+    let dir = holder.mkdir("dir").await;
+    let Ok(Outcome::Leased { first, now, .. }) = holder.apply(Op::Lease { dir, numbers: 8 }).await else {
+        panic!("no lease")
+    };
+    assert_eq!(holder.apply(share(&[Ino::ROOT])).await, shared(&[Ino::ROOT], 0));
+
+    let other = VolumeId(2);
+    let attach = AttachVolume { volume: other, space: SpaceId(2), mode: 0o755, uid: 0, gid: 0 };
+    group.propose(None, Command::AttachVolume(attach)).await.expect("attached");
+    group.propose(None, Command::SetQuota { volume: other, max_bytes: 0, max_inodes: 1 }).await.expect("limited");
+
+    let envelope = Some(Envelope::default().to_wire());
+    let request = pb::FenceRequest {
+        envelope,
+        former: VOLUME.0,
+        promoted: other.0,
+        map_version: 7,
+        swap_settings: true,
+        ..Default::default()
+    };
+    eventually("the fence", || async { crate::meta::fence::raise(group.clone(), request.clone()).await.ok() }).await;
+    assert_eq!(leased(&group), [dir]);
+
+    // A new leader recalls it too: for the older map, or else for the quota.
+    for map_version in [6, 7] {
+        group.leases().lock().lead(Some(Instant::now()));
+        assert_eq!(holder.renew(dir, map_version).await.len(), 1);
+    }
+
+    let op = Op::Create { parent: dir, name: name_of("file"), mode: 0o644, exclusive: true };
+    let items = vec![lease::WriteBackItem { root: dir, new_ino: Some(first), time: now, cred: Cred::root(), op }];
+    assert_eq!(holder.apply(Op::Held { items, give_up: vec![dir] }).await, Ok(Outcome::Held { refused: Vec::new() }));
 }

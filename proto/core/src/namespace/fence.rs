@@ -7,7 +7,7 @@
 //! A fence holds no slot, so it cannot contradict the map: a client with a current map always passes.
 
 use crate::entry::{Caller, Command};
-use crate::ids::VolumeId;
+use crate::ids::{Ino, VolumeId};
 use crate::namespace::fail::Fail;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::{lease, records};
@@ -120,11 +120,6 @@ pub(crate) fn swap_settings(
     let kept_quotas = differ && (exceeds(new.bytes, old.max_bytes) || exceeds(new.inodes, old.max_inodes));
     if !kept_quotas {
         for (volume, own, other) in [(promoted, &new, &old), (former, &old, &new)] {
-            // What was acknowledged under a write lease might not fit into the other quota.
-            if differ && let Some(dir) = lease::first_write_leased(out, volume)? {
-                return Err(Refusal::Leased { volume, dir }.into());
-            }
-
             let Head { max_bytes, max_inodes, soft_bytes, soft_inodes, .. } = *other;
             let head = Head { max_bytes, max_inodes, soft_bytes, soft_inodes, ..own.clone() };
             out.put(keys::head(volume), codec::encode(&head));
@@ -140,6 +135,30 @@ pub(crate) fn swap_settings(
         out.put(keys::fence(volume), codec::encode(&fence));
     }
     Ok(done)
+}
+
+/// Whether a promotion has swapped a volume's settings. A write lease may then be older than its quota.
+pub(crate) fn has_swapped_settings(view: &dyn View, volume: VolumeId) -> Result<bool, ViewError> {
+    Ok(read(view, volume)?.swapped_at > 0)
+}
+
+/// Whether the write lease on `dir` has outlasted a fence, and must take no further changes: its holder has an older
+/// map, or does not know of the volume's quota.
+///
+/// # Errors
+/// The store failed.
+pub fn is_lease_outdated(view: &dyn View, volume: VolumeId, dir: Ino, map_version: u64) -> Result<bool, ViewError> {
+    let fence = read(view, volume)?;
+    if (1..fence.map_version).contains(&map_version) {
+        return Ok(true);
+    }
+    if fence.swapped_at == 0 || !lease::leases_on(view, volume, dir)?.iter().any(|lease| !lease.shared) {
+        return Ok(false);
+    }
+
+    let head = records::get::<Head>(view, &keys::head(volume))?;
+    let has_quota = head.is_some_and(|head| head.max_bytes > 0 || head.max_inodes > 0);
+    Ok(has_quota && !lease::has_reservation(view, volume, dir)? && !lease::is_for_removal(view, volume, dir)?)
 }
 
 /// Whether a volume's last promotion left it its own quotas, because it holds more than the other's allow.

@@ -95,11 +95,28 @@ pub(crate) fn set_quota(
     let head = records::head(out, volume)?;
     if (max_bytes, max_inodes) != (0, 0)
         && let Some(dir) = lease::first_write_leased(out, volume)?
+        && !keeps_leases(out, volume, &head, (max_bytes, max_inodes))?
     {
         return Err(Refusal::Leased { volume, dir }.into());
     }
     out.put(keys::head(volume), codec::encode(&Head { max_bytes, max_inodes, ..head }));
     Ok(Outcome::Done)
+}
+
+/// After a rollback, the kept volume gets a share of its tenant's quota. That must not revoke the leases that have
+/// outlasted the fence, which their reservations still bound.
+fn keeps_leases(out: &Overlay<'_>, volume: VolumeId, head: &Head, quota: (u64, u64)) -> Result<bool, Fail> {
+    let replaces_quota = ![(0, 0), quota].contains(&(head.max_bytes, head.max_inodes));
+    if replaces_quota || !super::fence::has_swapped_settings(out, volume)? {
+        return Ok(false);
+    }
+
+    for held in lease::write_leases(out, Some(volume))? {
+        if !lease::has_reservation(out, volume, held.dir)? && !lease::is_for_removal(out, volume, held.dir)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Sets a volume's soft quotas. Exceeding them is reported, but no operation fails.

@@ -224,7 +224,12 @@ impl WriteBackContext<'_> {
             return Err(Refusal::NoLease { dir: item.root }.into());
         }
         let made = self.run(now.min(item.time), item)?;
-        within_quota(self.head, &made.head)?;
+        // A change that was acknowledged before a promotion is not refused for the quota that came with it.
+        if let Err(refusal) = within_quota(self.head, &made.head)
+            && !super::fence::has_swapped_settings(self.view, self.volume)?
+        {
+            return Err(refusal.into());
+        }
         Ok(made)
     }
 

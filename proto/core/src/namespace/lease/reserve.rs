@@ -1,7 +1,8 @@
 //! Reservations of quota for write leases.
 //!
 //! Invariant: a volume's usage and reservations together stay within its quota, so no write-back is refused for it. An
-//! operation that needs reserved room recalls the lease, which keeps the quota exact.
+//! operation that needs reserved room recalls the lease, which keeps the quota exact. Only a lease that has outlasted a
+//! promotion can exceed it.
 
 use crate::ids::{Ino, VolumeId};
 use crate::namespace::records;
