@@ -21,6 +21,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod write;
+mod write_through;
 
 use std::sync::Arc;
 

@@ -20,9 +20,9 @@ use crate::transport::MAX_REQUEST;
 const MAX_INVALIDATION: Duration = Duration::from_millis(100);
 
 impl State {
-    /// Appends `data`, which the kernel assumes to go to `offset`. Returns whether it went there; otherwise its pages
-    /// have been invalidated.
-    pub(super) async fn append(&self, node: NodeId, open: &OpenFile, offset: u64, data: Bytes) -> FsResult<bool> {
+    /// Appends `data`, which the kernel assumes to go to `offset`. Returns where it went; if that is elsewhere, its
+    /// pages have been invalidated.
+    pub(super) async fn append(&self, node: NodeId, open: &OpenFile, offset: u64, data: Bytes) -> FsResult<u64> {
         let len = data.len() as u64;
         let page = page_size();
         self.inodes.appends(node, open.direct.then_some(offset));
@@ -46,7 +46,7 @@ impl State {
             }
         }
         self.inodes.appends(node, None);
-        Ok(at == offset)
+        Ok(at)
     }
 
     /// Bypasses the invalidation thread, which may be waiting for the page that this write has locked.

@@ -258,27 +258,34 @@ impl State {
     ) -> FsResult<u32> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         let len = data.len() as u32;
+        // Many programs ignore the result of `close`, so a write must not be left in the buffer at the expiry.
+        let is_durable =
+            flags & (libc::O_SYNC | libc::O_DSYNC) != 0 || open.file.volume().client().is_credential_ending();
+        if is_durable {
+            open.file.sync_if_dirty().await?;
+        }
+
         if kill_suid {
             open.file.clear_suid_on_commit();
         }
-        // The kernel keeps the pages that a write covers completely.
-        let mut cached = u64::from(len) >= page_size() && !open.direct;
+        let mut at = offset;
         if flags & libc::O_APPEND != 0 {
-            cached &= self.append(node, &open, offset, data).await?;
+            at = self.append(node, &open, offset, data).await?;
         } else {
             open.file.write_at(offset, data).await?;
         }
-        self.inodes.extend(node, offset + u64::from(len));
         if kill_suid {
             self.refresh_set_id(node);
         }
-        if cached {
+        // The kernel keeps the pages that a write covers completely.
+        if u64::from(len) >= page_size() && !open.direct && at == offset {
             self.note_cached_write(&open, offset, len);
         }
-        // Many programs ignore the result of `close`, so a write must not be left in the buffer at the expiry.
-        if flags & (libc::O_SYNC | libc::O_DSYNC) != 0 || open.file.volume().client().is_credential_ending() {
-            self.commit(node, &open).await?;
+
+        if is_durable {
+            self.after_commit(node, open.file.sync_or_withdraw(at, len.into()).await)?;
         }
+        self.inodes.extend(node, offset + u64::from(len));
         Ok(len)
     }
 
@@ -332,7 +339,10 @@ impl State {
     }
 
     async fn commit(&self, node: NodeId, open: &OpenFile) -> FsResult<()> {
-        let result = open.file.sync().await;
+        self.after_commit(node, open.file.sync().await)
+    }
+
+    fn after_commit(&self, node: NodeId, result: weft_client::Result<()>) -> FsResult<()> {
         self.inodes.changed(node);
         self.claim_own_changes(node);
         Ok(result?)

@@ -167,6 +167,41 @@ fn an_open_file_keeps_its_buffer_and_takes_no_write_until_a_new_login() {
 }
 
 #[test]
+fn an_append_that_is_refused_and_repeated_is_stored_once() {
+    run(async {
+        let mount = Mount::new(5, 0).await;
+        let file = new_file(&mount.volume, "log").await;
+        let line = Bytes::from_static(b"line\n");
+        let at = file.append(line.clone()).await.expect("buffered");
+        mount.sign_in.suspend(HOUR_S);
+        assert_eq!(file.sync_or_withdraw(at, 5).await.expect_err("rejected").reason(), Reason::CredentialExpired);
+
+        mount.sign_in.renew(HOUR_S);
+        file.append(line).await.expect("buffered");
+        file.close().await.expect("durable");
+        assert_eq!(mount.stored_size(file.ino()), 5);
+    });
+}
+
+#[test]
+fn any_number_of_calls_fail_at_once_while_a_batch_waits_for_a_login() {
+    run(async {
+        let mount = Mount::new(HOUR_S, 0).await;
+        mount.put("waiting", 10).await.expect("closed");
+        let shared = &mount.client.shared;
+        let session = shared.session(mount.volume.info().space).await.expect("open");
+        mount.sign_in.suspend(HOUR_S);
+        sleep(Duration::from_secs(2)).await;
+
+        let op = Op::Setattr { ino: Ino::ROOT, set: SetAttr::default() };
+        for _ in 0..=weft_core::limits::MAX_WINDOW {
+            let sent = shared.apply_at_server(&session, &Cred::root(), mount.volume.id(), &op).await;
+            assert_eq!(sent.err().map(|failed| failed.error.reason()), Some(Reason::CredentialExpired));
+        }
+    });
+}
+
+#[test]
 fn the_first_call_after_a_new_login_succeeds() {
     run(async {
         let mount = Mount::new(HOUR_S, 0).await;

@@ -303,7 +303,10 @@ impl Listener {
             }
         };
         let Some(place) = place else { return self.observer.crowded(from) };
-        let guarded = Guarded { stream, _permit: place, end: end.map(|end| Box::pin(tokio::time::sleep(end))) };
+        let linger = if who.user().is_some() { LINGER } else { Duration::ZERO };
+        let after = |time| Box::pin(tokio::time::sleep(time));
+        let end = end.map(|end| End { of_requests: after(end), of_replies: after(end.saturating_add(linger)) });
+        let guarded = Guarded { stream, _permit: place, end };
         // The receiver is dropped only when the node is stopping.
         let _ = self.ready.send(Link::new(guarded).with_peer(Peer { who, from })).await;
     }
@@ -324,15 +327,24 @@ fn describe_server_error(error: &io::Error) -> String {
 struct Guarded<S> {
     stream: S,
     _permit: Permit<PrincipalId>,
-    end: Option<Pin<Box<Sleep>>>,
+    end: Option<End>,
 }
+
+/// A lingering close. A mutation that was cut off could take effect, although its client reports the expiry.
+struct End {
+    of_requests: Pin<Box<Sleep>>,
+    of_replies: Pin<Box<Sleep>>,
+}
+
+/// How long the requests that a user sent before the expiry have for their replies. It is well below a lease.
+const LINGER: Duration = Duration::from_secs(2);
 
 impl<S: AsyncRead + Unpin> AsyncRead for Guarded<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if let Some(end) = &mut self.end
-            && end.as_mut().poll(cx).is_ready()
+            && end.of_requests.as_mut().poll(cx).is_ready()
         {
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            return end.of_replies.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()));
         }
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
@@ -357,5 +369,27 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
     }
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_expired_connection_takes_no_request_and_stays_open_for_replies() {
+        let (stream, mut client) = tokio::io::duplex(8);
+        let end = End { of_requests: Box::pin(sleep(LINGER)), of_replies: Box::pin(sleep(2 * LINGER)) };
+        let permit = Permits::new(1, 1).take(PrincipalId(0)).unwrap();
+        let mut server = Guarded { stream, _permit: permit, end: Some(end) };
+        client.write_all(&[1, 2]).await.unwrap();
+        assert_eq!(server.read_u8().await.unwrap(), 1);
+
+        sleep(LINGER).await;
+        timeout(LINGER / 2, server.read_u8()).await.expect_err("an error would drop the request in flight");
+        assert_eq!(server.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }
