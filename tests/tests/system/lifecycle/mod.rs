@@ -21,8 +21,8 @@ mod watcher;
 mod ways;
 mod writers;
 
-use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 use weft_tests::{Cluster, number};
 
 use self::cold::Cold;
@@ -49,7 +49,7 @@ const PLANNED: [(usize, &str); 8] = [
     (10, "snapshot"),
     (14, "rename-above-junctions"),
     (17, "undelete-models"),
-    (20, "rollback"),
+    (20, "resume-rollback"),
     (21, "promote"),
 ];
 /// A mount removes a tree during each event, and during one in this many of the other steps.
@@ -65,6 +65,8 @@ struct Run {
     person: Person,
     writers: Writers,
     has_mounts: bool,
+    /// Under one, a replaced volume has no share left for stray writes, which would hide a missing fence.
+    has_tenant_quota: bool,
     steps_taken: usize,
     published_in_main: usize,
 }
@@ -73,7 +75,7 @@ impl Run {
     async fn at_home(&mut self, kinds: &[Option<&str>]) -> Site {
         let mut home = Site::new(Cluster::start_secure(1), &mut self.script).await;
         self.fill(&home);
-        self.model.nested = Some(Nested::create(&home, &mut self.script));
+        self.model.nested = Some(Nested::create(&home, &mut self.script, self.rng.random()));
         self.cold.fill(&home, &mut self.script);
         self.person.fill(&home, &mut self.script);
         self.person.arrive(&home, &mut self.script).await;
@@ -113,7 +115,6 @@ impl Run {
 
         for command in [
             format!("weft volume create {MAIN} --tenant {TENANT}; weft volume quota {MAIN} --bytes 1GiB"),
-            format!("weft tenant set {TENANT} --bytes 1T"),
             format!("echo {dataset} >answer; weft dataset publish answer /{MAIN}/{DATASETS}"),
             format!("weft policy attach sets /{MAIN}/{DATASETS}"),
             format!("echo {champion} >answer; weft model publish answer /{MAIN}/{MODELS} --alias champion"),
@@ -123,6 +124,9 @@ impl Run {
             ),
         ] {
             home.run(&mut self.script, command);
+        }
+        if self.has_tenant_quota {
+            home.run(&mut self.script, format!("weft tenant set {TENANT} --bytes 1T"));
         }
     }
 
@@ -148,9 +152,13 @@ impl Run {
     }
 
     async fn take(&mut self, site: &Site, step: &Step) {
-        match &step.event {
-            Some(event) => self.writers.around(site, event, || site.take(&mut self.script, step)).await,
-            None => site.take(&mut self.script, step),
+        match (&step.event, &step.begun) {
+            (Some(event), Some(fork)) => {
+                self.writers.around(site, event, || site.begin_rollback(&mut self.script, fork)).await;
+                site.take(&mut self.script, step);
+            }
+            (Some(event), None) => self.writers.around(site, event, || site.take(&mut self.script, step)).await,
+            (None, _) => site.take(&mut self.script, step),
         }
     }
 
@@ -194,6 +202,7 @@ async fn run_seeds(has_mounts: bool) {
             person: Person::new(seed),
             writers: Writers::default(),
             has_mounts,
+            has_tenant_quota: seed % 4 >= 2,
             steps_taken: 0,
             published_in_main: 0,
         };

@@ -11,7 +11,7 @@ use super::tracking::{list, text};
 use super::ways::{USER, WRITTEN};
 use super::writers::Event;
 
-/// The volume of the governed directory. Like the two below it, it has no tenant.
+/// The governed directory, or its volume. Like the two volumes below it, it has no tenant.
 const HOLDER: &str = "org";
 
 /// The present names. Each junction has the name of its volume.
@@ -29,14 +29,18 @@ pub(super) enum Which {
 }
 
 impl Nested {
-    pub(super) fn create(site: &Site, script: &mut Script) -> Nested {
-        let nested = Nested { dir: format!("/{HOLDER}/team"), data: "data".into(), models: "models".into() };
+    pub(super) fn create(site: &Site, script: &mut Script, is_in_root_volume: bool) -> Nested {
+        let dir = if is_in_root_volume { format!("/{HOLDER}") } else { format!("/{HOLDER}/team") };
+        let nested = Nested { dir, data: "data".into(), models: "models".into() };
         let dir = &nested.dir;
         let data = nested.path(Which::Data);
         let models = nested.path(Which::Models);
 
+        if !is_in_root_volume {
+            site.run(script, format!("weft volume create {HOLDER}"));
+        }
         for command in [
-            format!("weft volume create {HOLDER}; weft mkdir {dir}"),
+            format!("weft mkdir {dir}"),
             format!("weft volume create {} --at {data}", nested.data),
             format!("weft volume create {} --at {models}", nested.models),
             format!("weft policy attach {USER} {dir}"),
@@ -65,7 +69,7 @@ impl Nested {
 
         let mut listed: Vec<String> =
             list(&site.shell.json("weft catalog search '' --json")).iter().map(path_of).collect();
-        listed.retain(|path| path.starts_with(&format!("/{HOLDER}/")));
+        listed.retain(|path| path.starts_with(&format!("/{HOLDER}")));
         listed.sort();
         if listed != releases {
             faults.push(format!("the catalog lists {listed:?}"));
@@ -92,8 +96,9 @@ impl Nested {
 
 impl Chooser<'_> {
     pub(super) fn rename_above_junctions(&mut self) -> Option<Step> {
-        let dir = format!("/{HOLDER}/team{}", self.model.next_number());
+        let number = self.model.next_number();
         let nested = self.model.nested.as_mut()?;
+        let dir = format!("{}{number}", nested.dir.trim_end_matches(char::is_numeric));
         let command = format!("weft mv {} {dir}", nested.dir);
 
         let from = nested.path(Which::Models);

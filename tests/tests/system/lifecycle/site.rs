@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::process::Child;
+use std::time::Duration;
 
+use tokio::runtime::Handle;
 use weft_client::fs::Fs;
-use weft_client::{Connector, process_cred};
+use weft_client::releases::HeldReleases;
+use weft_client::{Connector, Name, process_cred};
 use weft_dataops::governance::audit::{Cursor, Filter, Follower};
 use weft_tests::{Cluster, Mount, Shell, ends, free_port, signal, wait_for};
 
@@ -13,7 +16,7 @@ use super::job::Job;
 use super::model::{MAIN, OUTSIDER, TENANT, USERS};
 use super::person::STAFF;
 use super::protocols::{Kafka, Key};
-use super::steps::Step;
+use super::steps::{Fork, Step};
 use super::ways::HUB;
 
 /// A model server that answers with the model's one file. A minimal Debian system has Perl.
@@ -73,8 +76,9 @@ impl Drop for Process {
 
 impl Site {
     async fn around(cluster: Cluster, keys: Keys) -> Site {
-        let connector = Connector::from_env_or(Some(&cluster.connect()), cluster.credential()).unwrap();
+        let mut connector = Connector::from_env_or(Some(&cluster.connect()), cluster.credential()).unwrap();
         let admin = Fs::new(connector.clone().connect().await.unwrap(), process_cred());
+        connector.options.map_ttl = Duration::from_secs(3600);
         let writer = Fs::new(connector.connect().await.unwrap(), process_cred());
         Site {
             processes: Vec::new(),
@@ -169,6 +173,22 @@ impl Site {
                 kafka.offset_after(count).is_some_and(|offset| matches!(kafka.commit(offset), Ok(Ok(()))))
             });
         }
+    }
+
+    /// It returns right after the swap. The command goes on for long enough that the writers' maps expire, which would
+    /// hide a missing fence.
+    pub(super) fn begin_rollback(&self, script: &mut Script, fork: &Fork) {
+        script.0.push(format!("# the library begins the rollback to {}", fork.snapshot));
+        let begin = async {
+            let client = self.admin.client();
+            client.refresh_map().await?;
+            let volume = client.volume(MAIN).await?;
+            let snapshot = volume.snapshot(self.admin.cred(), Name::parse(fork.snapshot.clone())?).await?;
+
+            let at = format!("/{}", fork.name);
+            client.begin_rollback(&volume, &snapshot, &fork.name, Some(at.as_bytes()), HeldReleases::Discard).await
+        };
+        tokio::task::block_in_place(|| Handle::current().block_on(begin)).unwrap();
     }
 
     /// A new connection of a user.

@@ -29,8 +29,9 @@ const KINDS: &[(&str, u32, Choose)] = &[
     ("attach", 2, |it| it.attach().map(Step::under_writers)),
     ("detach", 2, |it| it.detach().map(Step::under_writers)),
     ("snapshot", 2, |it| it.snapshot().map(Step::under_writers)),
-    ("clone", 2, |it| it.fork(false).map(Step::under_writers)),
-    ("rollback", 1, |it| it.fork(true)),
+    ("clone", 2, |it| it.clone_snapshot().map(Step::under_writers)),
+    ("rollback", 1, |it| it.roll_back(false)),
+    ("resume-rollback", 1, |it| it.roll_back(true)),
     ("promote", 2, |it| it.promote()),
     ("delete-clone", 1, |it| it.delete_clone().map(Step::under_writers)),
     ("undelete-clone", 2, |it| it.undelete_clone().map(Step::under_writers)),
@@ -73,6 +74,14 @@ pub(super) struct Step {
     pub(super) event: Option<Event>,
     /// The directory of a job that starts afterwards.
     pub(super) job: Option<String>,
+    /// The rollback that the library takes as far as the swap. That call is the event, and the command finishes it.
+    pub(super) begun: Option<Fork>,
+}
+
+/// A new volume from a snapshot of the main one.
+pub(super) struct Fork {
+    pub(super) snapshot: String,
+    pub(super) name: String,
 }
 
 impl Default for Step {
@@ -86,6 +95,7 @@ impl Default for Step {
             call: None,
             event: None,
             job: None,
+            begun: None,
         }
     }
 }
@@ -255,19 +265,28 @@ impl Chooser<'_> {
         Step::by_admin(format!("weft snapshot create {MAIN}@{name}"), None)
     }
 
-    /// Clones a snapshot, or rolls back to one.
-    fn fork(&mut self, rolls_back: bool) -> Option<Step> {
+    fn fork(&mut self) -> Option<Fork> {
         let snapshots = self.model.volumes[MAIN].snapshots.iter().map(|snapshot| snapshot.name.clone());
         let (nth, snapshot) =
             snapshots.enumerate().choose(self.rng).filter(|_| self.model.volumes.len() < MAX_VOLUMES)?;
         let name = format!("c{}", self.model.next_number());
         self.model.clone_snapshot(nth, &name);
-        if !rolls_back {
-            return Step::by_admin(format!("weft volume clone {MAIN}@{snapshot} {name}"), Some("volume-made"));
-        }
+        Some(Fork { snapshot, name })
+    }
 
-        self.model.promote(&name);
-        Step::swap(format!("weft snapshot rollback {MAIN}@{snapshot} --keep {name} --discard-releases"), &name)
+    fn clone_snapshot(&mut self) -> Option<Step> {
+        let Fork { snapshot, name } = self.fork()?;
+        Step::by_admin(format!("weft volume clone {MAIN}@{snapshot} {name}"), Some("volume-made"))
+    }
+
+    fn roll_back(&mut self, is_resumed: bool) -> Option<Step> {
+        let fork = self.fork()?;
+        let Fork { snapshot, name } = &fork;
+        self.model.promote(name);
+
+        let step =
+            Step::swap(format!("weft snapshot rollback {MAIN}@{snapshot} --keep {name} --discard-releases"), name)?;
+        Some(Step { begun: is_resumed.then_some(fork), ..step })
     }
 
     fn promote(&mut self) -> Option<Step> {

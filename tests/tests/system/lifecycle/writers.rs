@@ -20,6 +20,8 @@ use super::ways::{HUB, NAME, TrackedRun, USER, WRITTEN, Way, Write, Writer};
 
 /// The pause between two writes doubles from this, so that a command that is slow on a busy machine adds few.
 const FIRST_PAUSE: Duration = Duration::from_millis(30);
+/// A gateway that has been idle for longer may fetch a new map before it writes, and so need no fence.
+const LONGEST_GATEWAY_PAUSE: Duration = Duration::from_millis(240);
 
 const ALL_WAYS: [Way; 8] =
     [Way::Library, Way::Mount, Way::S3, Way::Kafka, Way::MlflowMetric, Way::MlflowArtifact, Way::Hub, Way::Command];
@@ -69,6 +71,13 @@ impl Event {
         match self {
             Event::Moves { from, to } => (from.clone(), to.clone()),
             _ => (format!("/{MAIN}"), format!("/{MAIN}")),
+        }
+    }
+
+    fn longest_pause(&self, way: Way) -> Duration {
+        match (self, way) {
+            (Event::Replaces { .. }, Way::S3 | Way::Kafka) => LONGEST_GATEWAY_PAUSE,
+            _ => Duration::MAX,
         }
     }
 
@@ -161,6 +170,7 @@ impl Writers {
     fn keep_writing(&self, mut writer: Writer<'_>, event: &Event, returned: &Receiver<()>) -> Acknowledged {
         let (from, to) = event.paths();
         let what = format!("a write by {:?} after {event:?}", writer.way());
+        let longest_pause = event.longest_pause(writer.way());
         let mut write = |top: &str| writer.write(top, self.last_number.fetch_add(1, Ordering::Relaxed) + 1);
         let mut acknowledged = Acknowledged::default();
 
@@ -171,7 +181,7 @@ impl Writers {
             }
             match returned.recv_timeout(pause) {
                 Ok(()) => break,
-                Err(RecvTimeoutError::Timeout) => pause *= 2,
+                Err(RecvTimeoutError::Timeout) => pause = longest_pause.min(pause * 2),
                 // The command has failed, and with it the test.
                 Err(RecvTimeoutError::Disconnected) => return acknowledged,
             }
