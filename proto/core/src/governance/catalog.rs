@@ -117,16 +117,26 @@ pub(crate) fn take_saved(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Vec<
 }
 
 /// Copies an entry that is about to be overwritten, for each volume that was replaced in its slot and has no copy.
-fn save(out: &mut Overlay<'_>, entry: &CatalogEntry) -> Result<(), ViewError> {
+fn save(out: &mut Overlay<'_>, entry: &CatalogEntry) -> Result<(), Fail> {
     let (slot, dir) = entry.id;
     for mut replaced in site::records::table::<ReplacedVolume>(out, &keys::site_replaced(VolumeId(0)))? {
         let key = keys::site_saved_entry(replaced.volume, dir);
-        let has_room = replaced.saved < MAX_SAVED && out.changed() <= MAX_PROMOTION_CHANGES;
-        if replaced.slot == slot && has_room && out.get(&key)?.is_none() {
-            replaced.saved += 1;
-            out.put(key, codec::encode(entry));
-            out.put(keys::site_replaced(replaced.volume), codec::encode(&replaced));
+        if replaced.slot != slot || out.get(&key)?.is_some() {
+            continue;
         }
+        if replaced.saved >= MAX_SAVED {
+            let why = format!(
+                "the catalog keeps {MAX_SAVED} entries for undoing a promotion, and can keep no more: remove the \
+                 replaced volume with `weft volume delete {} --now`",
+                replaced.volume
+            );
+            return Err(Refusal::InUse { why }.into());
+        }
+
+        replaced.saved += 1;
+        out.put(key, codec::encode(entry));
+        out.put(keys::site_replaced(replaced.volume), codec::encode(&replaced));
+        check_changes(out)?;
     }
     Ok(())
 }
@@ -207,6 +217,17 @@ pub fn page(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_entry_that_cannot_be_saved_is_not_overwritten() {
+        let records = std::collections::BTreeMap::<bytes::Bytes, bytes::Bytes>::new();
+        let mut out = Overlay::new(&records);
+        let replaced = ReplacedVolume { volume: VolumeId(2), slot: SlotId(1), saved: MAX_SAVED - 1 };
+        out.put(keys::site_replaced(replaced.volume), codec::encode(&replaced));
+
+        let entry = |dir| CatalogEntry { id: (SlotId(1), Ino(dir)), user: String::new(), document: String::new() };
+        assert_eq!([1, 1, 2].map(|dir| save(&mut out, &entry(dir)).is_ok()), [true, true, false]);
+    }
 
     #[test]
     fn a_promotion_that_would_overfill_its_log_entry_is_refused() {

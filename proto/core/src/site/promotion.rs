@@ -106,12 +106,16 @@ pub fn fenced_swaps(view: &dyn View, space: SpaceId) -> Result<Option<Vec<SlotSw
         }
     }
 
+    swaps(view, space).map(Some)
+}
+
+fn swaps(view: &dyn View, space: SpaceId) -> Result<Vec<SlotSwap>, ViewError> {
     let mut swaps = Vec::new();
     crate::namespace::records::scan(view, keys::site_slot_swaps(space), |key, value| {
         swaps.push(records::decode(key, value)?);
         Ok(ControlFlow::Continue(()))
     })?;
-    Ok(Some(swaps))
+    Ok(swaps)
 }
 
 /// The unfinished promotions.
@@ -220,6 +224,10 @@ fn swap(
     if let Some((new, old)) = records::volume(out, promoted)?.zip(records::volume(out, former)?) {
         governance::catalog::follow_promotion(out, &new, &old)?;
 
+        // The version names the swap in data that other sites inherit. It moves to the clock, as at a start, so that it
+        // differs from theirs, and past the swaps that came with a restored image.
+        let after_last = swaps(out, new.space)?.last().map_or(0, |last| last.map_version + 1);
+        head.version = head.version.max(after_last).max(u64::try_from(now.millis()).unwrap_or(0));
         let swap = SlotSwap { map_version: head.version, promoted: (promoted, old.slot), former: (former, new.slot) };
         out.put(keys::site_slot_swap(new.space, head.version), codec::encode(&swap));
     }
