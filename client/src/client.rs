@@ -301,7 +301,7 @@ impl Client {
     /// # Errors
     /// ENOENT if it does not exist.
     pub async fn volume_by_id(&self, id: VolumeId) -> Result<Volume> {
-        self.find_volume(|map| map.volume(id), &format!("id {id}")).await
+        self.find_volume(|map| map.volume(id).filter(|volume| !volume.is_retained()), &format!("id {id}")).await
     }
 
     /// Follows a junction: returns the volume in its slot, by a cluster map that may be a second old.

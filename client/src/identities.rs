@@ -207,6 +207,7 @@ impl Identities {
             let credential = self.own.client().assume_access_key(&key.id).await?.ok_or(Refusal::NoEntry)?;
             let env = self.env_for(&credential).await?;
             let client = crate::connect::connect_as_process(self.options.clone(), env).await?;
+            self.own.client().shared.used_junctions.share_with(&client.shared.used_junctions);
             let session = Arc::new(Session { client, opened: Instant::now(), until: credential.until });
 
             let mut sessions = self.sessions.lock();

@@ -1,20 +1,21 @@
 //! Deleted volumes that the cluster keeps for a while, and bringing them back.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use weft_core::entry::Cred;
 use weft_core::ids::{Ino, VolumeId};
 use weft_core::name::Name;
-use weft_core::namespace::inode::SlotRef;
+use weft_core::namespace::inode::{Attr, SlotRef};
 use weft_core::namespace::query::Found;
 use weft_core::refusal::Refusal;
 use weft_core::site;
 use weft_proto::pb::{self, trash_request::Ask};
 
 use crate::client::Client;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::releases::HeldReleases;
 use crate::servers::Deletion;
 use crate::volume::Volume;
@@ -99,7 +100,7 @@ impl Client {
         undeleted?;
 
         self.wait_for_same_map().await?;
-        let volume = self.volume_by_id(id).await?;
+        let volume = self.ready_volume(|map| map.volume(id), name).await?;
         self.free_from_deleted_origin(&volume).await?;
         Ok(volume)
     }
@@ -138,26 +139,49 @@ impl Client {
 /// The junctions in `/` that this client's paths have crossed, and that it has not removed itself. Deleting a volume
 /// removes its junction only there; any other stays, and refuses writes.
 #[derive(Default)]
-pub(crate) struct UsedJunctions(Mutex<BTreeMap<Name, SlotRef>>);
+pub(crate) struct UsedJunctions(OnceLock<Arc<Mutex<BTreeMap<Name, SlotRef>>>>);
+
+impl UsedJunctions {
+    /// Lets a new connection share those of its gateway, which outlast its users' connections.
+    pub(crate) fn share_with(&self, new: &UsedJunctions) {
+        new.0.get_or_init(|| self.by_name().clone());
+    }
+
+    fn by_name(&self) -> &Arc<Mutex<BTreeMap<Name, SlotRef>>> {
+        self.0.get_or_init(Arc::default)
+    }
+}
 
 impl Volume {
     pub(crate) fn note_junction(&self, dir: Ino, name: Name, slot: SlotRef) {
         if let Some(used) = self.used_junctions(dir) {
-            used.0.lock().insert(name, slot);
+            used.by_name().lock().insert(name, slot);
         }
     }
 
     pub(crate) fn forget_junction(&self, dir: Ino, name: &Name) {
         if let Some(used) = self.used_junctions(dir) {
-            used.0.lock().remove(name);
+            used.by_name().lock().remove(name);
         }
     }
 
-    /// Fails if a missing entry has led this client to a volume that can still come back. A directory in its place
-    /// would take the client's files outside the volume's policies and quota, and block the junction.
-    pub(crate) async fn check_no_former_junction(&self, dir: Ino, name: &Name) -> Result<()> {
-        let slot = self.used_junctions(dir).and_then(|used| used.0.lock().get(name).copied());
+    /// [`Volume::mkdir`] for a parent directory that the user has not asked for.
+    ///
+    /// # Errors
+    /// Also ENOENT if the name has led this client to a volume that can still come back. A directory in its place would
+    /// take the client's files outside the volume's policies and quota, and block the junction.
+    pub async fn mkdir_implicit(&self, cred: &Cred, parent: Ino, name: Name, mode: u16) -> Result<Attr> {
+        Box::pin(self.check_no_former_junction(cred, parent, &name)).await?;
+        self.mkdir(cred, parent, name, mode).await
+    }
+
+    async fn check_no_former_junction(&self, cred: &Cred, dir: Ino, name: &Name) -> Result<()> {
+        let slot = self.used_junctions(dir).and_then(|used| used.by_name().lock().get(name).copied());
         let Some(slot) = slot else { return Ok(()) };
+        match self.lookup(cred, dir, name.clone()).await {
+            Err(Error::Refused(Refusal::NoEntry)) => {}
+            found => return found.map(drop),
+        }
 
         // A live volume counts too, because a deletion removes the junction first.
         let map = self.client.refresh_map().await?;

@@ -63,6 +63,13 @@ pub fn client_options(options: ConnectOptions) -> ConnectOptions {
 /// a policy if it [acts as a gateway](weft_client::Client::act_as_gateway).
 pub async fn serve(fs: Fs, own: Fs, listener: TcpListener, options: Options, stop: impl Future<Output = ()>) {
     let listener = Listener::new("api", listener, options.tls.clone(), Limits::default());
+    // A gateway that has crossed the junctions of its roots does not recreate them if their volumes are deleted.
+    for root in [&options.roots.experiments, &options.roots.models, &options.roots.datasets] {
+        let top: std::path::PathBuf = std::path::Path::new(root).components().take(2).collect();
+        if let Err(error) = fs.try_exists(top).await {
+            tracing::debug!(%error, "the gateway itself cannot reach {root}");
+        }
+    }
     let server = Arc::new(server::Server::new(fs, own, options));
 
     tokio::select! {

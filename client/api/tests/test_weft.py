@@ -45,6 +45,22 @@ def error(reply):
     return reply.status_code, reply.json()["error_code"]
 
 
+def test_no_user_of_a_gateway_takes_the_path_of_its_deleted_volume(key):
+    volume = unique()
+    weft("volume", "create", volume)
+    with Gateway("--experiments", f"/{volume}/e", "--models", f"/{volume}/m") as gateway:
+        requests.get(gateway.url, timeout=60)
+        weft("volume", "delete", volume, "--yes")
+
+        server = gateway.mlflow(key)
+        calls = "experiments/create", "registered-models/create"
+        assert not any(server.request("POST", call, json={"name": "n"}).ok for call in calls)
+
+        weft("volume", "undelete", volume)
+        for call in calls:
+            server.post(call, name="n")
+
+
 def test_overwriting_a_logged_model_leaves_its_version(client, experiment, name, tmp_path):
     model = client.create_logged_model(experiment)
     for text in "first", "second":

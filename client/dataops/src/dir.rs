@@ -17,8 +17,8 @@ use weft_core::limits::{MAX_INLINE, MAX_READDIR};
 
 use crate::error::{At, Error, Result, optional};
 use crate::path::{join, name, split};
+use crate::random;
 use crate::release::FileLock;
-use crate::{kept_paths, random};
 
 const MAX_DOCUMENT_BYTES: usize = 8 << 20;
 const SMALL_DIRECTORY: u32 = 16;
@@ -99,8 +99,7 @@ impl Dir {
 
     fn make_as<'a>(&'a self, cred: &'a Cred, entry: &'a str, mode: u16) -> BoxFuture<'a, Result<Dir>> {
         Box::pin(async move {
-            kept_paths::check_entry(&self.fs, &self.volume, self.attr.ino, entry).await?;
-            match self.volume.mkdir(cred, self.attr.ino, name(entry)?, mode).await {
+            match self.volume.mkdir_implicit(cred, self.attr.ino, name(entry)?, mode).await {
                 Err(weft_client::Error::Refused(Refusal::Exists { .. })) => self.child(entry).await,
                 made => Ok(self.listed(entry, made.at(join(&self.path, entry))?)),
             }

@@ -20,7 +20,6 @@ mod dir;
 pub mod env;
 mod error;
 pub mod governance;
-mod kept_paths;
 pub mod lineage;
 pub mod locate;
 mod mount;

@@ -203,8 +203,8 @@ impl Fs {
 
     async fn create_missing_dir(&self, path: &Path) -> Result<()> {
         let entry = self.resolve_parent(path).await.map_err(at(path))?;
-        entry.volume.check_no_former_junction(entry.parent, &entry.name).await.map_err(at(path))?;
-        entry.volume.mkdir(&self.cred, entry.parent, entry.name, DEFAULT_MODE).await.map(drop).map_err(at(path))
+        let made = entry.volume.mkdir_implicit(&self.cred, entry.parent, entry.name, DEFAULT_MODE).await;
+        made.map(drop).map_err(at(path))
     }
 
     /// Removes an empty directory.

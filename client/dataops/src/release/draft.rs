@@ -16,7 +16,7 @@ use super::{Content, Details, Info, Input, Kind, Provenance, PublishOptions, Pub
 use super::{Release, Releases, Source, alias, inputs, manifest, tree, whereabouts};
 use crate::error::{At, Error, Result, optional, visible};
 use crate::governance::policies;
-use crate::{env, kept_paths, mount, path, random};
+use crate::{env, mount, path, random};
 
 /// How a source becomes a version. See [`Releases::with_packaging`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -113,7 +113,6 @@ impl Releases {
     /// A new path that is really one on a mount would be created, whole, in the cluster.
     async fn check_target(&self, given: &str) -> Result<String> {
         let path = check_path(given)?;
-        Box::pin(kept_paths::check(&self.fs, &path)).await?;
         if given.starts_with("weft:") || self.fs.try_exists(path::join(path::split(&path).0, "")).await? {
             return Ok(path);
         }

@@ -28,7 +28,6 @@ pub use self::json::{Json, MAX_DEPTH, MAX_DOCUMENT_BYTES};
 pub use self::key::MAX_KEY_BYTES;
 pub use self::scan::Range;
 use crate::error::{At, Error, Result, optional};
-use crate::kept_paths;
 use crate::path::{self, join};
 
 /// An empty file that makes a directory a table.
@@ -97,7 +96,6 @@ impl Table {
     /// Creates a table and its parents, or opens it if it exists.
     pub async fn create(fs: &Fs, path: &str) -> Result<Table> {
         let path = path::normalize(path)?;
-        Box::pin(kept_paths::check(fs, &path)).await?;
         fs.create_dir_all(&path).await?;
 
         let marker = join(&path, MARKER);

@@ -33,11 +33,7 @@ fn a_deleted_volume_comes_back_until_its_retention_ends() {
     shell.run("weft volume delete v --yes");
     shell.fails("weft cat /v/tree/open/large", "/v");
     shell.fails("weft --credential ben.credential volume undelete v", "admin");
-    for create in ["model publish tree/open /v/team/m", "model publish tree/open /v --dry-run", "table create /v/t"] {
-        shell.fails(&format!("weft {create}"), "`weft volume undelete v`");
-        shell.fails(&format!("weft --credential ben.credential {create}"), "`weft volume undelete v`");
-    }
-    shell.run("weft mkdir -p /v/late");
+    shell.run("weft table create /v/late");
     shell.fails("weft volume undelete v", "`weft mv /v /v.new`");
     assert_eq!(shell.run("weft mv /v /v.new; weft ls /v.new").trim(), "late");
     shell.run("weft volume undelete v");
