@@ -6,7 +6,7 @@ use serde::Serialize;
 use weft_client::fs::Fs;
 use weft_client::site::NodeStatus;
 use weft_client::stall::{LONG_GRACE, StallTimer, stalled};
-use weft_client::{Client, Cred, Error, Refusal, Snapshot, Timestamp, UnfinishedPromotion, Volume};
+use weft_client::{Client, Error, Refusal, Snapshot, Timestamp, UnfinishedPromotion, Volume};
 use weft_dataops::locate::has_public_path;
 use weft_dataops::promotion::{self, Promoted};
 

@@ -127,7 +127,7 @@ fn save(out: &mut Overlay<'_>, entry: &CatalogEntry) -> Result<(), Fail> {
         if replaced.saved >= MAX_SAVED {
             let why = format!(
                 "the catalog keeps {MAX_SAVED} entries for undoing a promotion, and can keep no more: remove the \
-                 replaced volume with `weft volume delete {} --now`",
+                 replaced volume (id {}) with `weft volume delete --now`",
                 replaced.volume
             );
             return Err(Refusal::InUse { why }.into());
