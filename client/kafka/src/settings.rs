@@ -19,6 +19,8 @@ pub const RETENTION_MS: &str = "retention.ms";
 pub const RETENTION_BYTES: &str = "retention.bytes";
 const SEGMENT_BYTES: &str = "segment.bytes";
 const SEGMENT_MS: &str = "segment.ms";
+/// Kafka has no such setting.
+pub(crate) const FAILOVER_SKIP: &str = "failover.skip.offsets";
 
 const NEVER: &str = "9223372036854775807";
 /// Only full segments are compacted, so a slow topic needs a new one now and then.
@@ -58,6 +60,7 @@ const KNOWN: &[(&str, &str, Kind)] = &[
     ("message.timestamp.before.max.ms", NEVER, Number(0, i64::MAX)),
     ("message.timestamp.after.max.ms", NEVER, Number(0, i64::MAX)),
     ("remote.storage.enable", "false", Choice(&["false"])),
+    (FAILOVER_SKIP, "false", BOOLEAN),
     // The rest cannot matter: the volume replicates, and every acknowledged record is durable.
     ("min.insync.replicas", "1", Number(1, i64::MAX)),
     ("unclean.leader.election.enable", "false", BOOLEAN),

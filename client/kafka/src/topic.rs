@@ -175,7 +175,7 @@ impl Topic {
     /// Its directory in another volume of its space. A clone keeps the inode numbers of its origin.
     pub(crate) async fn dir_in(&self, volume: VolumeId) -> Result<Dir> {
         let client = self.dir.volume.client();
-        // Opening a deleted volume would wait for it to become ready.
+        // The cached map may not show a deletion yet.
         let map = client.refresh_map().await?;
         if !map.volumes.iter().any(|other| other.id == volume && other.ready && !other.deleting) {
             return Err(Code::UnknownTopicOrPartition.into());

@@ -31,6 +31,9 @@ def test_a_consumer_on_the_mirror_gets_every_record():
         at_edge = Consumer(edge.config | {"group.id": "edge", "enable.auto.commit": False})
         at_edge.commit(offsets=[TopicPartition("sensors", 0, 1)], asynchronous=False)
         at_edge.close()
+        create = ["stream", "create", "skips", "--partitions", "2", "--set", "failover.skip.offsets=true"]
+        weft("--connect", os.environ["EDGE_CONNECT"], *create)
+        assert send(edge.config, "skips", ["v"], partition=0) == [0]
         cut.touch()
         produce(int(os.environ["CUT_SECONDS"]))
         assert weft_json("stream", "show", "sensors")["records"] < len(sent)
@@ -45,6 +48,7 @@ def test_a_consumer_on_the_mirror_gets_every_record():
         assert failed_over.committed([TopicPartition("sensors", 0)], 30)[0].offset == 1
         failed_over.close()
         assert send(cloud.config, "sensors", ["v"], partition=0) == [len(sent) // 2]
+        assert [send(cloud.config, "skips", ["v"], partition=n) for n in (0, 1)] == [[2**28 + 1], [2**28]]
 
         # As if it had read records at the edge that never reached the mirror.
         ahead = Consumer(cloud.config | {"group.id": "ahead", "auto.offset.reset": "error"})

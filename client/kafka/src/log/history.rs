@@ -17,6 +17,7 @@ use super::reader::Reader;
 use crate::Code;
 use crate::dir::Dir;
 use crate::error::{Error, Result, found};
+use crate::settings::{FAILOVER_SKIP, value_of};
 use crate::topic::Topic;
 
 const HISTORY: &str = "user.weft.history";
@@ -110,6 +111,14 @@ impl History {
         if history.location.as_ref() != Some(&here) {
             history.follow(topic, index, &here, slot.swaps.as_deref().unwrap_or_default(), end).await?;
             history.move_to(here, end);
+        }
+        if value_of(topic.settings.given(), FAILOVER_SKIP) == "true" {
+            // A log that was unused when it was copied has no location to tell of a failover.
+            let may_be_copy = stored.location.is_none() && slot.skip.is_some();
+            let reached = end.max(history.floor());
+            if may_be_copy || history.failed_over_at == Some(reached) {
+                history.skip_to(end, reached.saturating_add(FAILOVER_GAP))?;
+            }
         }
         // Below feature level 12, a gateway of Weft 0.2 must still be able to read the log.
         if let Some(position) = position
