@@ -20,7 +20,7 @@ pub const RETENTION_BYTES: &str = "retention.bytes";
 const SEGMENT_BYTES: &str = "segment.bytes";
 const SEGMENT_MS: &str = "segment.ms";
 /// Kafka has no such setting.
-pub(crate) const FAILOVER_SKIP: &str = "failover.skip.offsets";
+const FAILOVER_SKIP: &str = "failover.skip.offsets";
 
 const NEVER: &str = "9223372036854775807";
 /// Only full segments are compacted, so a slow topic needs a new one now and then.
@@ -193,6 +193,10 @@ impl Settings {
     /// Whether only the latest record of each key is kept.
     pub fn is_compacted(&self) -> bool {
         self.compaction.is_some()
+    }
+
+    pub(crate) fn skips_after_failover(&self) -> bool {
+        value_of(&self.given, FAILOVER_SKIP) == "true"
     }
 
     /// Every setting with its value.

@@ -9,7 +9,7 @@ use weft_client::{Expect, Ino, Refusal, Revision, SetAttr, VolumeId, mirrors};
 use crate::Code;
 use crate::dir::Dir;
 use crate::error::{Error, Result, found};
-use crate::log::{Birth, Reader, Writer};
+use crate::log::{Birth, Reader, Writer, timeline};
 use crate::settings::{Given, Settings};
 
 /// The most partitions of a topic.
@@ -47,6 +47,8 @@ struct Stored {
     id: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     birth: Option<Birth>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    timeline: Option<String>,
     #[serde(flatten)]
     config: Config,
     #[serde(default, skip_serializing_if = "Given::is_empty")]
@@ -56,7 +58,23 @@ struct Stored {
 impl Stored {
     fn new(id: u32, birth: Option<Birth>, settings: &Settings, was_compacted: bool) -> Stored {
         let format = if was_compacted || settings.is_compacted() { COMPACTED_FORMAT } else { FORMAT };
-        Stored { format, id, birth, config: settings.config().clone(), settings: settings.beyond_config() }
+        Stored {
+            format,
+            id,
+            birth,
+            timeline: None,
+            config: settings.config().clone(),
+            settings: settings.beyond_config(),
+        }
+    }
+
+    /// Records [`Topic::timeline`], if the settings need it.
+    async fn on_timeline(self, dir: &Dir, settings: &Settings, known: Option<String>) -> Result<Stored> {
+        if known.is_some() || !settings.skips_after_failover() {
+            return Ok(Stored { timeline: known, ..self });
+        }
+        let slot = dir.volume.slot_history().await?;
+        Ok(Stored { timeline: Some(timeline(dir, &slot)), ..self })
     }
 
     fn parse(json: &[u8]) -> serde_json::Result<Stored> {
@@ -97,6 +115,8 @@ pub struct Topic {
     /// Tells it from earlier topics of the same name.
     pub(crate) id: u32,
     pub(crate) birth: Option<Birth>,
+    /// Where it was first set to skip offsets after a failover.
+    pub(crate) timeline: Option<String>,
     pub(crate) dir: Dir,
     /// In a mirror or a snapshot: a number that changes with the content.
     pub(crate) read_only: Option<u64>,
@@ -267,6 +287,7 @@ impl Topics {
             revision,
             id: stored.id,
             birth: stored.birth,
+            timeline: stored.timeline,
             read_only: shown(&dir).await?,
             dir,
         })
@@ -330,6 +351,7 @@ impl Topics {
             .await?;
 
         let stored = Stored::new(rand::random(), Birth::of_new(dir).await?, settings, false);
+        let stored = stored.on_timeline(dir, settings, None).await?;
         match dir.write_json(CONFIG, Expect::Absent, &stored).await {
             Err(error) if matches!(error.refusal(), Some(Refusal::Exists { .. })) => Err(exists("already exists")),
             Err(error) => Err(error),
@@ -349,6 +371,7 @@ impl Topics {
                 .await?;
 
             let stored = Stored::new(topic.id, topic.birth, &settings, topic.was_compacted);
+            let stored = stored.on_timeline(&topic.dir, &settings, topic.timeline.clone()).await?;
             if stored.replace(&topic.dir, topic.revision).await? {
                 return self.open(name).await;
             }

@@ -17,7 +17,6 @@ use super::reader::Reader;
 use crate::Code;
 use crate::dir::Dir;
 use crate::error::{Error, Result, found};
-use crate::settings::{FAILOVER_SKIP, value_of};
 use crate::topic::Topic;
 
 const HISTORY: &str = "user.weft.history";
@@ -52,7 +51,6 @@ pub(crate) struct History {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Location {
-    /// The site, the space and the latest skip of numbers.
     timeline: String,
     volume: u64,
     slot: u64,
@@ -80,6 +78,12 @@ impl Birth {
         let site = dir.volume.client().cluster_map().site.0;
         Ok(Some(Birth { site, volume: dir.volume.id().0, swap: swaps.last().map_or(0, |swap| swap.map_version) }))
     }
+}
+
+/// The site, the space and the latest skip of numbers. Each failover or restore changes one of them.
+pub(crate) fn timeline(dir: &Dir, slot: &SlotHistory) -> String {
+    let site = dir.volume.client().cluster_map().site;
+    format!("{site}-{}-{}", dir.volume.info().space.0, slot.skip.map_or(0, |skip| skip.count))
 }
 
 /// The swap that brought the present volume into a slot, or 0.
@@ -112,11 +116,11 @@ impl History {
             history.follow(topic, index, &here, slot.swaps.as_deref().unwrap_or_default(), end).await?;
             history.move_to(here, end);
         }
-        if value_of(topic.settings.given(), FAILOVER_SKIP) == "true" {
+        if topic.settings.skips_after_failover() {
             // A log that was unused when it was copied has no location to tell of a failover.
-            let may_be_copy = stored.location.is_none() && slot.skip.is_some();
+            let is_unused_copy = stored.location.is_none() && topic.timeline != Some(timeline(dir, slot));
             let reached = end.max(history.floor());
-            if may_be_copy || history.failed_over_at == Some(reached) {
+            if is_unused_copy || history.failed_over_at == Some(reached) {
                 history.skip_to(end, reached.saturating_add(FAILOVER_GAP))?;
             }
         }
@@ -227,10 +231,8 @@ impl History {
 
 impl Location {
     fn of(dir: &Dir, slot: &SlotHistory) -> Location {
-        let site = dir.volume.client().cluster_map().site;
         let info = dir.volume.info();
-        let timeline = format!("{site}-{}-{}", info.space.0, slot.skip.map_or(0, |skip| skip.count));
-        Location { timeline, volume: info.id.0, slot: info.slot.0, arrived: arrival(slot) }
+        Location { timeline: timeline(dir, slot), volume: info.id.0, slot: info.slot.0, arrived: arrival(slot) }
     }
 }
 

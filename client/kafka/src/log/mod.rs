@@ -21,7 +21,7 @@ mod writer;
 pub(crate) use age::Now;
 #[doc(hidden)]
 pub use compaction::{Change, Compactor, Install};
-pub(crate) use history::{Birth, History, arrival};
+pub(crate) use history::{Birth, History, arrival, timeline};
 pub use reader::{Reader, Slice};
 #[doc(hidden)]
 pub use writer::Writer;
