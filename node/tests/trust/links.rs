@@ -241,7 +241,8 @@ async fn a_connection_ends_when_the_peers_certificate_expires() {
     let mut far = far.unwrap().unwrap();
     let began = tokio::time::Instant::now();
     let ended = far.read(&mut [0]).await.unwrap_err();
-    assert_eq!((ended.kind(), began.elapsed().as_secs()), (io::ErrorKind::TimedOut, 86_400));
+    // Requests in flight get two seconds for their replies.
+    assert_eq!((ended.kind(), began.elapsed().as_secs()), (io::ErrorKind::TimedOut, 86_400 + 2));
 }
 
 #[tokio::test(start_paused = true)]

@@ -284,8 +284,12 @@ impl Chooser<'_> {
         let Fork { snapshot, name } = &fork;
         self.model.promote(name);
 
-        let step =
-            Step::swap(format!("weft snapshot rollback {MAIN}@{snapshot} --keep {name} --discard-releases"), name)?;
+        let mut command = format!("weft snapshot rollback {MAIN}@{snapshot} --keep {name} --discard-releases");
+        if is_resumed {
+            // It finishes the rollback, and refuses to discard what the writers have added since.
+            command = format!("said=$(! {command} 2>&1); grep 'may have changed since' <<<$said");
+        }
+        let step = Step::swap(command, name)?;
         Some(Step { begun: is_resumed.then_some(fork), ..step })
     }
 
