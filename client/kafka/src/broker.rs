@@ -159,6 +159,11 @@ impl Broker {
         if let Some((topic, _)) = self.known.lock().get(name).filter(|(_, read)| read.elapsed() < TICK) {
             return Ok(topic.clone());
         }
+        self.read_topic(name).await
+    }
+
+    /// A topic as it is now.
+    pub(crate) async fn read_topic(&self, name: &str) -> Result<Arc<Topic>> {
         let read = Instant::now();
         let topic = Arc::new(self.topics.open(name).await?);
         self.known.lock().insert(name.into(), (topic.clone(), read));

@@ -8,6 +8,13 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from conftest import Gateway, send, take, until, weft, weft_json
 
 
+def error_of_one(producer, topic):
+    errors = []
+    producer.produce(topic, "v", on_delivery=lambda error, _: errors.append(error and error.name()))
+    assert producer.flush(60) == 0
+    return errors[0]
+
+
 def test_a_consumer_on_the_mirror_gets_every_record():
     cut, sent = Path(os.environ["CUT"]), {}
 
@@ -34,6 +41,7 @@ def test_a_consumer_on_the_mirror_gets_every_record():
         create = ["stream", "create", "skips", "--partitions", "2", "--set", "failover.skip.offsets=true"]
         weft("--connect", os.environ["EDGE_CONNECT"], *create)
         assert send(edge.config, "skips", ["v"], partition=0) == [0]
+        weft("--connect", os.environ["EDGE_CONNECT"], "stream", "create", "prompt")
         cut.touch()
         produce(int(os.environ["CUT_SECONDS"]))
         assert weft_json("stream", "show", "sensors")["records"] < len(sent)
@@ -41,8 +49,13 @@ def test_a_consumer_on_the_mirror_gets_every_record():
         received += take(consumer, len(sent) - len(received))
         assert {(message.partition(), message.offset()): message.value() for message in received} == sent
         consumer.close()
-        assert send(cloud.config, "sensors", ["v"]) == ["POLICY_VIOLATION"]
+
+        prompt = Producer(cloud.config)
+        assert error_of_one(prompt, "prompt") == "POLICY_VIOLATION"
+        prompt.list_topics("prompt", 30)  # The gateway now caches it as read-only.
         weft("mirror", "promote", "streams")
+        assert error_of_one(prompt, "prompt") is None
+
         until(lambda: "streams" not in weft("ls", "/.kafka"))
         failed_over = Consumer(cloud.config | {"group.id": "edge"})
         assert failed_over.committed([TopicPartition("sensors", 0)], 30)[0].offset == 1

@@ -199,8 +199,10 @@ impl Context {
 
     /// A topic on whose directory the user has the rights in `mask`.
     async fn topic(&self, name: &str, mask: u8) -> Result<Arc<Topic>> {
-        let topic = self.broker.topic(name).await?;
-        if mask == crate::topic::WRITE {
+        let mut topic = self.broker.topic(name).await?;
+        if mask == crate::topic::WRITE && topic.read_only.is_some() {
+            // Producers do not retry this refusal, and the mirror may just have been promoted.
+            topic = self.broker.read_topic(name).await?;
             topic.check_writable()?;
         }
         self.check_access(name, mask).await.map(|()| topic)
