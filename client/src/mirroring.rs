@@ -10,8 +10,10 @@ use weft_core::name::Name;
 use weft_core::site::peers::PeerSite;
 use weft_core::time::Timestamp;
 
+use crate::client::Client;
 use crate::error::Error;
 use crate::mirror_wait::MirrorWait;
+use crate::servers::NewVolume;
 use crate::stall::StallWatch;
 use crate::volume::Volume;
 
@@ -76,6 +78,19 @@ pub enum MirrorError {
     /// No trusted site has this name.
     #[error("no trusted site is named {0}")]
     UnknownSite(String),
+}
+
+impl Client {
+    /// Like [`Client::create_volume`], for [`Volume::start_mirror`]. Until that call, the mirrors of the new volume
+    /// wait, and do not take it for an empty source.
+    ///
+    /// # Errors
+    /// As [`Client::create_volume`].
+    pub async fn create_mirror_volume(&self, name: &str, replication: u8, at: Option<&[u8]>) -> Result<Volume, Error> {
+        let token = weft_core::mirror::reserved::token(self.shared.parts.dice.roll());
+        let new = NewVolume { name: name.into(), replication, token, tenant: 0, from: None, for_rollback: false };
+        self.new_volume(new, at).await
+    }
 }
 
 impl Volume {

@@ -145,10 +145,11 @@ impl Client {
         at: &[u8],
     ) -> Result<Volume> {
         let place = self.resolve_parent(&Cred::root(), at).await?;
-        let token = self.shared.parts.dice.roll();
+        let token = weft_core::mirror::reserved::token(self.shared.parts.dice.roll());
         self.change_storage(StorageCommand::CreateLazy { name: name.into(), replication, token, mirror }).await?;
 
-        let volume = self.ready_volume(|map| map.volumes.iter().find(|volume| volume.token == token), name).await?;
+        let is_new = |volume: &&weft_core::site::Volume| volume.token == token && volume.name == name;
+        let volume = self.ready_volume(|map| map.volumes.iter().find(is_new), name).await?;
         let slot = SlotRef { space: volume.info().space, slot: volume.info().slot };
         place.volume.create_junction(&Cred::root(), place.parent, place.name, slot).await?;
         Ok(volume)

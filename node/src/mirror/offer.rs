@@ -89,6 +89,12 @@ impl Mirrors {
             return Err(Refusal::new(Reason::SourceNotReady, format!("{} is being flattened", volume.name)));
         }
 
+        if group.read_local(|view| mirror::reserved::is_reserved(view, volume))? {
+            let remedy = "if that lasts, run `weft mirror create` again at its site";
+            let why = format!("the source {} is a new mirror that has not started: {remedy}", volume.name);
+            return Err(Refusal::Invalid { why });
+        }
+
         let asked = Instant::now();
         let turn = self.fleet.offers.0.lock().entry(volume.id).or_default().clone();
         let mut last_taken = turn.lock().await;

@@ -149,7 +149,8 @@ impl Mirrors {
                 let root = map.volumes.iter().find(|volume| volume.name == ROOT_VOLUME);
                 let replication = root.map_or(1, |root| root.replication);
                 let act = Act::new("volume created", format!("volume {name}, for a subscription"));
-                let create = StorageCommand::CreateLazy { name, replication, token: self.rng.roll(), mirror };
+                let token = weft_core::mirror::reserved::token(self.rng.roll());
+                let create = StorageCommand::CreateLazy { name, replication, token, mirror };
                 (SiteCommand::Storage(Box::new(create)), act)
             }
             Action::Delete { volume } => {

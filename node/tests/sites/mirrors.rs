@@ -503,10 +503,14 @@ async fn an_untrusted_site_is_told_why() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mirror_of_an_empty_mirror_is_stalled_while_that_one_is() {
     let (north, south) = two_sites().await;
-    let middle = south.volume("middle").await;
+    let middle = south.client.create_mirror_volume("middle", 1, None).await.expect("a volume");
     let last = north.volume("last").await;
-    south.follow(&middle, &north, "data", "empty").await;
     north.follow(&last, &south, "middle", "empty").await;
+    let has_error = async |text: &str| target(&last).await.trouble.is_some_and(|error| error.why.contains(text));
+    until("the reserved volume's refusal", async || has_error("has not started").await).await;
+
+    south.follow(&middle, &north, "data", "empty").await;
+    until("the mirror's refusal", async || has_error("stalled mirror").await).await;
     until("the stall", async || north.mirror_troubles().await.iter().any(|trouble| trouble.stalled)).await;
 
     north.volume("data").await;

@@ -389,7 +389,7 @@ async fn create(
                 None => client.volume(site::ROOT_VOLUME).await.doing(&doing)?.info().replication,
             };
             let at = default_junction(to)?;
-            with_junction_hint(client.create_volume(to, replication, Some(at.as_bytes())).await, to, &doing)?
+            with_junction_hint(client.create_mirror_volume(to, replication, Some(at.as_bytes())).await, to, &doing)?
         }
         Err(error) => return Err(error).doing(&doing),
     };

@@ -25,6 +25,7 @@ pub mod named;
 pub(crate) mod op;
 pub mod plan;
 pub mod removals;
+pub mod reserved;
 pub mod step;
 pub mod terms;
 pub mod verify;
