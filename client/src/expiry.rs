@@ -7,7 +7,7 @@
 //! - A change that was acknowledged earlier, as before a suspend, is kept for a new credential of the same user. If it
 //!   cannot be stored then, it is logged as lost and the next sync fails.
 //! - No call fails for its credential before the client has looked for a new one.
-//! - Clocks only decide when to stop writing back. Only the cluster decides that a credential has ended.
+//! - Clocks only decide when to stop caching. Only the cluster decides that a credential has ended.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -24,6 +24,8 @@ use crate::session::Session;
 
 /// Write-back ends this many seconds before the expiry: the nodes' clocks may differ, and a request may take a minute.
 pub(crate) const MARGIN_S: i64 = MAX_SKEW_S + 60;
+/// The seconds left in which no append lock is taken. It takes up to one to return the last.
+const AROUND_EXPIRY_S: std::ops::RangeInclusive<i64> = -1..=3;
 /// How often a task that waits for a new credential tries again.
 pub(crate) const REJECTED_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The same for [`Client::wait_for_credential`], which may wait for days. The nodes audit each attempt.
@@ -88,12 +90,25 @@ impl Client {
 
 impl Shared {
     pub(crate) fn is_credential_ending(&self) -> bool {
-        let Some(until) = self.parts.dial.shown_until() else { return false };
+        self.credential_left_s().is_some_and(|left_s| left_s <= MARGIN_S)
+    }
+
+    /// Waits while the credential may end at any moment. A lock taken then could not be returned, and the next client
+    /// to want it would end the session.
+    pub(crate) async fn pause_around_expiry(&self) {
+        while self.credential_left_s().is_some_and(|left_s| AROUND_EXPIRY_S.contains(&left_s)) {
+            tokio::time::sleep(REJECTED_POLL_INTERVAL).await;
+        }
+    }
+
+    /// By the cluster's clock; `None` without a credential.
+    fn credential_left_s(&self) -> Option<i64> {
+        let until = self.parts.dial.shown_until()?;
 
         let wall = self.parts.clock.now();
         let reading = *self.cluster_clock.0.lock();
         let now_s = reading.map_or(wall.secs, |reading| reading.extrapolate(wall, Instant::now()));
-        now_s >= until.saturating_sub(MARGIN_S)
+        Some(until.saturating_sub(now_s))
     }
 
     /// Whether a change may be acknowledged before it is durable.

@@ -45,11 +45,13 @@ impl Locks {
 }
 
 impl FileLocks {
-    /// Whether the group's lock state may differ from the client's, or includes an unused delegation or append lock.
+    /// Whether the group's lock state may differ from the client's, or includes a delegation or append lock that is
+    /// unused, or could soon not be returned.
     fn needs_reconciling(&self, shared: &Shared) -> bool {
         let inner = self.inner.lock();
         let unused = inner.may_append() && inner.kept().is_empty() && inner.used.elapsed() >= IDLE_TIMEOUT;
-        !inner.is_in_sync() || unused && !shared.files.is_open(self.volume, self.ino)
+        let is_ending = inner.may_append() && shared.is_credential_ending() && !shared.awaits_credential(&self.session);
+        !inner.is_in_sync() || is_ending || unused && !shared.files.is_open(self.volume, self.ino)
     }
 }
 

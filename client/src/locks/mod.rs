@@ -323,6 +323,10 @@ impl FileLocks {
         let begun = Instant::now();
         let mut unsure = None;
         loop {
+            if lock.kind == LockKind::End {
+                shared.pause_around_expiry().await;
+            }
+
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
@@ -485,7 +489,8 @@ impl FileLocks {
         }
 
         let asked = Instant::now();
-        let at_group = self.send_update(shared, &next, alone && !next.is_empty()).await;
+        let alone = alone && !next.is_empty() && !shared.is_credential_ending();
+        let at_group = self.send_update(shared, &next, alone).await;
         if let (Ok((attr, _)), Some(lock)) = (&at_group, wanted) {
             self.revalidate_files(shared, attr, asked, lock.kind);
         }

@@ -277,3 +277,26 @@ fn a_revocation_is_reported_and_nothing_more_is_acknowledged() {
         assert_eq!(refused.reason(), Reason::UserRevoked);
     });
 }
+
+#[test]
+fn an_appender_holds_no_lock_when_its_credential_ends() {
+    for (lifetime_s, is_busy) in [(MARGIN_S + 5, false), (10, true)] {
+        run(async {
+            let mount = Mount::new(lifetime_s, 0).await;
+            let created = mount.volume.create_file(&Cred::root(), mount.dir, name("log"), 0o644, true).await;
+            let (file, ..) = created.expect("created");
+            let append = async || file.append(Bytes::from_static(b"x")).await.is_ok() && file.sync().await.is_ok();
+            assert!(append().await);
+            while is_busy && append().await {
+                sleep(Duration::from_millis(10)).await;
+            }
+
+            sleep(Duration::from_secs(lifetime_s.unsigned_abs() + 5)).await;
+            let session = mount.client.shared.session(mount.volume.info().space).await.expect("open");
+            assert!(!mount.fake.has_delegation(session.client, mount.volume.id(), file.ino()));
+
+            mount.sign_in.renew(HOUR_S);
+            assert!(append().await);
+        });
+    }
+}
