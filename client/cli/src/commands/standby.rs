@@ -12,7 +12,6 @@ use weft_core::image::import::Supplier;
 use crate::args::{ConnectArgs, FailoverArgs, StandbyArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
-use crate::progress::Progress;
 use crate::{human, output};
 
 /// What an operator has to do and know once a cluster goes on from a copy.
@@ -49,16 +48,22 @@ pub(super) async fn standby(to: &ConnectArgs, args: StandbyArgs, json: bool) -> 
         client.start_standby(source.site).await.doing(&doing)?;
     }
 
-    let within = if args.wait { Duration::MAX } else { FIRST_CONTACT };
-    let progress = Progress::new(!args.wait);
-    let import = client.wait_for_standby(within, PATIENCE, &|why| progress.begin(why, 0)).await.doing(&doing)?;
-    drop(progress);
+    let import = if args.wait {
+        output::note(format!("waiting for this cluster to catch up with {from}"));
+        client.wait_for_standby(Duration::MAX, PATIENCE, &say_once()).await.doing(&doing)?
+    } else {
+        client.wait_for_standby(FIRST_CONTACT, PATIENCE, &|_| {}).await.doing(&doing)?
+    };
 
     if let Some(why) = import.trouble.as_ref().filter(|_| args.wait || import.is_stalled) {
         if import.current.is_none() && import.is_stalled {
             client.cancel_import().await.doing(&doing)?;
         }
         return Err(Failure::new(format!("{doing}: {why}")));
+    }
+    if import.ends || !import.is_active() {
+        let why = format!("{doing}: another command has ended the standby, which may lack the last changes of {from}");
+        return Err(Failure::new(why).hint("`weft cluster status` shows whether this cluster is writable"));
     }
 
     client.wait_for_same_map().await.doing(&doing)?;

@@ -38,7 +38,10 @@ fn a_standby_follows_its_source_takes_over_and_hands_back() {
     assert!(away.status().unwrap()["standby_lag_s"].is_u64());
 
     drop(home);
-    there.run("weft site failover home");
+    let during_a_wait = "weft site standby --from home --wait 2>said & wait=$!
+        until grep -qs . said; do sleep 0.1; done
+        weft site failover home; wait $wait || cat said";
+    assert!(there.run(during_a_wait).contains("error: become a standby of home"));
     before.assert_kept_in(&there);
     check_load(&there, acknowledged);
     check_platform_goes_on(&there);
