@@ -85,7 +85,8 @@ pub(crate) struct Countdown {
     verb: &'static str,
     bar: Progress,
     left_bytes: u64,
-    trouble: Option<String>,
+    /// The last error that was printed, and when.
+    trouble: Option<(String, tokio::time::Instant)>,
     last_line: tokio::time::Instant,
 }
 
@@ -109,9 +110,13 @@ impl Countdown {
             self.last_line = tokio::time::Instant::now();
         }
 
-        if let Some(why) = trouble.filter(|_| trouble != self.trouble.as_deref()) {
+        // An error's text may differ with each attempt.
+        let is_due = |why: &&str| {
+            self.trouble.as_ref().is_none_or(|(said, at)| said != why && at.elapsed() >= Countdown::LINE_INTERVAL)
+        };
+        if let Some(why) = trouble.filter(is_due) {
             self.bar.suspend(|| crate::output::note(format!("cannot {} some data yet: {why}", self.verb)));
+            self.trouble = Some((why.into(), tokio::time::Instant::now()));
         }
-        self.trouble = trouble.map(str::to_string);
     }
 }

@@ -43,6 +43,7 @@ mod successor;
 mod sync;
 mod table;
 mod tier;
+mod tier_wait;
 mod ui;
 mod undo;
 mod upgrade;

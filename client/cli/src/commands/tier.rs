@@ -6,20 +6,17 @@ use std::time::Duration;
 
 use serde_json::json;
 use weft_backup::{Key, Store, Vault};
-use weft_client::health::{self, Problem};
-use weft_client::stall::{LONG_GRACE, StallTimer, stalled};
-use weft_client::storage::{Directory, StorageCommand, StorageUsage, Tier, TierRule};
-use weft_client::{Client, Refusal, Volume};
+use weft_client::storage::{Directory, StorageCommand, StorageUsage, Tier};
+use weft_client::{Client, Refusal};
 
+use super::tier_wait::wait_for;
 use crate::args::{ConnectArgs, NewTierArgs, TierCommand, VolumeTierArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
-use crate::progress::Countdown;
 use crate::table::{Align, Table};
 use crate::{confirm, human, output};
 
 const DEFAULT_AFTER_S: u32 = 30 * 86_400;
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) async fn run(to: &ConnectArgs, command: TierCommand, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
@@ -314,58 +311,6 @@ pub(crate) async fn set_rule(to: &ConnectArgs, args: VolumeTierArgs, json: bool)
         said,
     )?;
     close(&client).await
-}
-
-/// Waits until a count under `rule`, or under a later one, finds nothing left to do.
-async fn wait_for(volume: &Volume, rule: Option<TierRule>) -> weft_client::Result<Option<StorageUsage>> {
-    output::note(format!("waiting for the data of volume {} to move", volume.info().name));
-    let mut countdown = Countdown::new("move");
-    let mut timer = StallTimer::default();
-    let mut least_bytes = u64::MAX;
-    loop {
-        let usage = volume.storage_usage().await?;
-        let counted = usage.as_ref().and_then(|usage| usage.rule);
-        let is_current =
-            rule.map_or(counted.is_none(), |rule| counted.is_some_and(|counted| counted.serial >= rule.serial));
-
-        match &usage {
-            _ if is_current && usage.as_ref().is_none_or(|usage| usage.left_bytes == 0) => return Ok(usage),
-            Some(usage) if is_current => countdown.show(usage.left_bytes, usage.trouble.as_deref()),
-            _ if volume.client().storage_directory().await?.rule(volume.info().space) != rule => {
-                return Err(Refusal::InUse { why: "its tier was changed again meanwhile".into() }.into());
-            }
-            _ => {}
-        }
-
-        let failing = usage.filter(|usage| usage.trouble.is_some());
-        let is_stuck = failing.as_ref().is_some_and(|usage| usage.left_bytes >= least_bytes);
-        least_bytes = failing.as_ref().map_or(u64::MAX, |usage| least_bytes.min(usage.left_bytes));
-        if timer.observe(is_stuck) >= LONG_GRACE {
-            require_no_obstacle(volume, failing.and_then(|usage| usage.tier)).await?;
-            timer = StallTimer::default();
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Fails if the cluster has a problem that keeps data from moving to or from `tier`. A node that is down is none: it
-/// may be restarting.
-async fn require_no_obstacle(volume: &Volume, tier: Option<String>) -> weft_client::Result<()> {
-    let state = health::gather(volume.client()).await?;
-    let is_obstacle = |problem: &Problem| match problem {
-        Problem::TierUnavailable { tier: name, .. } | Problem::TierObjectsLost { tier: name, .. } => {
-            tier.as_ref() == Some(name)
-        }
-        _ => false,
-    };
-    if let Some(problem) = health::judge(&state).problems.into_iter().find(is_obstacle) {
-        return Err(stalled(format!("{problem}: {}", problem.remedy())));
-    }
-
-    match state.map.no_room(volume.info().replication) {
-        Some(refusal) => Err(stalled(format!("{refusal}: free some space, or add a node"))),
-        None => Ok(()),
-    }
 }
 
 /// The data that a rule selects.
