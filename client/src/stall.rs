@@ -110,6 +110,7 @@ fn is_unknown_request(refusal: &Refusal) -> bool {
 fn grace_for(cause: &Refusal) -> Option<Duration> {
     match cause {
         _ if cause.reason() == Reason::SourceNotReady => None,
+        _ if cause.is_offline() => Some(LONG_GRACE),
         Refusal::Invalid { .. }
         | Refusal::NotTrusted { .. }
         | Refusal::Denied
@@ -131,6 +132,7 @@ fn grace_for(cause: &Refusal) -> Option<Duration> {
 fn with_remedy(cause: Refusal) -> Error {
     let remedy = match &cause {
         _ if cause.reason() == Reason::NoSource => return cause.into(),
+        _ if cause.is_offline() => "see `weft cluster status` on both sites",
         Refusal::Invalid { .. } => {
             return stalled(cause.to_string().trim_start_matches("invalid argument: "));
         }
@@ -173,6 +175,7 @@ mod tests {
             (Refusal::new(Reason::NoSource, "data"), Some((15, Reason::NoSource))),
             (Refusal::NotTrusted { why: "a stranger".into() }, Some((15, Reason::Stalled))),
             (Refusal::SnapshotExists { name: "daily".into() }, Some((15, Reason::Stalled))),
+            (Refusal::offline("tier cold is unavailable".into()), Some((120, Reason::Stalled))),
             (Refusal::QuotaExceeded, Some((120, Reason::Stalled))),
             (Refusal::NoSpace { why: "full".into() }, Some((120, Reason::Stalled))),
             (Refusal::new(Reason::SourceNotReady, "data is being flattened"), None),

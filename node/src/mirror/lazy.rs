@@ -5,7 +5,7 @@ use weft_core::entry::Command;
 use weft_core::ids::{ChunkId, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
-use weft_core::mirror::{self, MirrorOp, MirrorStep, lazy};
+use weft_core::mirror::{self, DestinationState, MirrorOp, MirrorStep, lazy};
 use weft_core::name::Name;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::relocate;
@@ -85,36 +85,24 @@ impl Mirrors {
         }
 
         let origin = group.read_local(|view| lazy::origin(view, space, chunk))?;
-        self.fetch_from_source(group, volume, origin, located.len, &RateLimiter::new(0)).await
+        let target = group.read_local(|view| mirror::read_state(view, volume))?.target.ok_or(Refusal::NoChunk)?;
+        let fetched = self.fetch_from_source(&target, volume, origin, located.len, &RateLimiter::new(0)).await;
+        fetched.map_err(|why| offline(&target, &why))
     }
 
     pub(super) async fn fetch_from_source(
         &self,
-        group: &Group,
+        target: &DestinationState,
         volume: VolumeId,
         origin: ChunkId,
         len: u32,
         pace: &RateLimiter,
     ) -> Result<Bytes, Refusal> {
-        let target = group.read_local(|view| mirror::read_state(view, volume))?.target.ok_or(Refusal::NoChunk)?;
-        let offline = |why: &Refusal| {
-            let site = &target.site_name;
-            let why = match why {
-                Refusal::NoChunk => format!("site {site} no longer has this data of volume {}", target.volume),
-                Refusal::Unknown { why } => format!("the data is at site {site}, which cannot be reached: {why}"),
-                why => format!("the data is at site {site}, which does not supply it: {why}"),
-            };
-            Refusal::offline(why)
-        };
-
         let mut last = Refusal::NoChunk;
         for _ in 0..ATTEMPTS {
             let leader = self.fleet.sources.lock().get(&volume).cloned();
-            let link = self
-                .shared_link(target.site, target.terms.waits, leader.as_ref())
-                .await
-                .map_err(|why| offline(&why))?;
-            require_lazy(&link).map_err(|why| offline(&why))?;
+            let link = self.shared_link(target.site, target.terms.waits, leader.as_ref()).await?;
+            require_lazy(&link)?;
 
             last = match self.while_alive(&link, link.chunk_by_origin(&target.volume, origin, len, pace)).await {
                 Ok(data) => return Ok(data),
@@ -134,8 +122,18 @@ impl Mirrors {
                 _ => break,
             }
         }
-        Err(offline(&last))
+        Err(last)
     }
+}
+
+/// The error for a reader of data that the source does not supply.
+fn offline(target: &DestinationState, why: &Refusal) -> Refusal {
+    let site = &target.site_name;
+    Refusal::offline(match why {
+        Refusal::NoChunk => format!("site {site} no longer has this data of volume {}", target.volume),
+        Refusal::Unknown { why } => format!("the data is at site {site}, which cannot be reached: {why}"),
+        why => format!("the data is at site {site}, which does not supply it: {why}"),
+    })
 }
 
 /// Checks that the other site knows the requests of lazy mirrors.

@@ -212,6 +212,8 @@ fn waits_end_without_a_source(north: &Cluster, south: &Cluster) {
     let here = south.shell();
     there.run("weft volume create photos; echo 1 | weft put - /photos/f");
     here.run("weft mirror create --from north:photos --to copy --continuous --wait; weft volume create earlier");
+    there.run("seq 100000 | weft put - /photos/large");
+    here.run("weft mirror create --from north:photos --to lazy --lazy --wait");
     there.run("weft volume delete photos --yes");
 
     there.run("weft mirror create --from south:ring2 --to ring1; weft mirror create --from south:ring4 --to ring3");
@@ -223,6 +225,7 @@ fn waits_end_without_a_source(north: &Cluster, south: &Cluster) {
         ("create --from north:potos --to earlier", "weft volume delete earlier"),
         ("create --from north:ring1 --to ring4", "a cycle of mirrors"),
         ("status copy", "weft volume undelete photos"),
+        ("keep lazy large", "weft volume undelete photos"),
     ];
     std::thread::scope(|scope| {
         for (command, cause) in waits {

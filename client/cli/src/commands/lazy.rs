@@ -172,7 +172,7 @@ pub(super) async fn keep(client: &Client, args: KeepPathsArgs, json: bool) -> Re
     let kept = kept_paths(&status);
     for missing in kept.iter().filter(|kept| kept.target.is_none() && paths.contains(&kept.path)) {
         let why = format!("{top}/{} does not exist", missing.path);
-        let failure = Failure::new(why).hint("it is kept as soon as it does; --remove takes it off the list");
+        let failure = Failure::new(why).hint("it is kept as soon as the mirror has it; --remove takes it off the list");
         if args.wait {
             return Err(failure);
         }

@@ -562,7 +562,7 @@ async fn verify(client: &Client, name: &str, deep: bool, json: bool) -> Result<(
 }
 
 /// Says what the command waits for, or fails if the volume follows no source.
-async fn announce_wait(volume: &Volume, goal: &str) -> Result<(), Failure> {
+async fn announce_wait(volume: &Volume, goal: &str) -> Result<DestinationState, Failure> {
     let name = &volume.info().name;
     let target = lazy::target(volume).await.doing(format!("look up mirror {name}"))?;
     let target = target.ok_or_else(|| not_a_mirror(name))?;
@@ -574,7 +574,7 @@ async fn announce_wait(volume: &Volume, goal: &str) -> Result<(), Failure> {
     }
 
     output::note(format!("waiting for mirror {name} to {goal} {source}"));
-    Ok(())
+    Ok(target)
 }
 
 fn report_stall(name: &str, mirror: &DestinationState, last_reported: &mut Option<String>, progress: &Progress) {
@@ -599,7 +599,14 @@ async fn begin_wait(client: &Client, name: &str) -> Result<MirrorWait, Failure> 
 /// Shows progress until the mirror has the source's state as of `asked`.
 async fn wait_until_caught_up(client: &Client, name: &str, asked: MirrorWait) -> Result<(), Failure> {
     let (volume, _) = mirror_state(client, name).await?;
-    announce_wait(&volume, "catch up with").await?;
+    let target = announce_wait(&volume, "catch up with").await?;
+    if target.terms.every_s > 0 && !target.history.is_empty() && target.transfer.is_none() {
+        let policy = describe_policy(&target.terms);
+        output::note(format!(
+            "it asks for changes {policy}; `weft mirror change {name} --continuous` has it ask at once"
+        ));
+    }
+
     let progress = Progress::new(false);
     let mut last_reported = None;
     let mut shown = 0;

@@ -113,7 +113,7 @@ impl Replicator {
             let (_, lacking) = self.split(records)?;
             for batch in lacking.chunks(BATCH) {
                 self.require_unchanged(target, &settings)?;
-                let fetch = |chunk| self.fetch(chunk, &uploader, &pace);
+                let fetch = |chunk| self.fetch(target, chunk, &uploader, &pace);
                 move_records(&self.group, &uploader, self.volume, batch.to_vec(), fetch).await?.map_or(Ok(()), Err)?;
             }
         }
@@ -138,7 +138,13 @@ impl Replicator {
         if is_same { Ok(()) } else { Err(AGAIN) }
     }
 
-    async fn fetch(&self, old: ReferencedChunk, uploader: &Uploader, pace: &RateLimiter) -> Result<Copy, Refusal> {
+    async fn fetch(
+        &self,
+        target: &DestinationState,
+        old: ReferencedChunk,
+        uploader: &Uploader,
+        pace: &RateLimiter,
+    ) -> Result<Copy, Refusal> {
         let space = uploader.space;
         let copier = &self.mirrors.copier;
         if let Some(copy) = self.group.read_local(|view| relocate::newest_copy(view, space, old.chunk))?
@@ -151,7 +157,7 @@ impl Replicator {
         }
 
         let origin = self.group.read_local(|view| lazy::origin(view, space, old.chunk))?;
-        let data = self.mirrors.fetch_from_source(&self.group, self.volume, origin, old.len, pace).await?;
+        let data = self.mirrors.fetch_from_source(target, self.volume, origin, old.len, pace).await?;
         let copy = copier.store(data, uploader).await?;
         self.note(|status| status.left_bytes = status.left_bytes.saturating_sub(old.len.into()));
         Ok(copy)

@@ -279,6 +279,7 @@ impl Replicator {
             },
             None => {
                 // A path that cannot be kept must not hold back a snapshot in which it can.
+                let attempt = Attempt::begin();
                 let kept = self.keep_shown(target).await;
                 if let Some(check) = target.check.as_ref().filter(|check| check.done.is_none()) {
                     self.verify(target, check).await?;
@@ -299,7 +300,10 @@ impl Replicator {
                     self.exchange(target).await?;
                     return Ok(left.min(CHECK_INTERVAL));
                 }
-                self.poll_source(target, now, kept.err()).await?;
+                self.poll_source(target, now, kept.clone().err()).await?;
+                if let Err(refusal) = &kept {
+                    self.group.mirror_failures().lock().insert(self.volume, attempt.failed(refusal));
+                }
                 // After a reversal, the first poll only finds the common snapshot.
                 self.polled_at = target.known.is_empty().then(Instant::now);
                 Ok(Duration::ZERO)

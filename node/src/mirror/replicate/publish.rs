@@ -29,7 +29,7 @@ impl Replicator {
         }
         if self.is_lazy && !Bug::KeptTooLate.is_on() {
             let fetched = self.fetch_kept(target).await;
-            if fetched.as_ref().is_err_and(Refusal::is_offline) {
+            if !matches!(fetched, Ok(()) | Err(Refusal::Busy { .. })) {
                 self.check_still_offered(target, transfer).await?;
             }
             fetched?;
