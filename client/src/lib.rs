@@ -158,6 +158,8 @@ pub use weft_core::time::Timestamp;
 // These are mostly the servers' own logic.
 #[doc(hidden)]
 pub use weft_core::{mirror as mirrors, site};
+#[doc(hidden)]
+pub use weft_proto::resources::Resources;
 
 /// The reason a request was rejected. [`Error::Refused`] carries it.
 pub type RequestError = weft_core::refusal::Refusal;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use weft_client::{Client, Ino, Volume};
+use weft_client::{Client, Ino, Resources, Volume};
 
 use crate::detach::{Detach, detach};
 use crate::flags::MountFlags;
@@ -36,7 +36,7 @@ pub struct MountOptions {
     pub read_only: bool,
     /// Do not update atime on reads. Default: false, which behaves like `relatime`.
     pub no_atime: bool,
-    /// Threads that receive requests from the kernel. Default: 2; more help on large machines.
+    /// Threads that receive requests from the kernel. Default: half of the CPUs, from 2 to 8.
     pub loops: usize,
     /// The kernel's read-ahead in KiB. Default: 4096. Only root can set it; other users get the kernel's 128.
     pub read_ahead_kib: u32,
@@ -49,7 +49,7 @@ impl Default for MountOptions {
             allow_other: None,
             read_only: false,
             no_atime: false,
-            loops: 2,
+            loops: (Resources::get().cores / 2).clamp(2, 8),
             read_ahead_kib: 4096,
         }
     }

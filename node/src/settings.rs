@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use weft_core::site::Labels;
+use weft_proto::resources::Resources;
 
 /// An error in loading or validating settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -131,6 +132,9 @@ settings! {
         /// metadata replicas moved. Default: 600. A longer delay tolerates reboots and maintenance without moving data;
         /// a shorter one restores redundancy sooner. Use the same value on all nodes.
         repair_after_s: u64 = 600,
+        /// Number of files and directories in one volume at which `weft cluster status` warns, because a volume cannot
+        /// be split over metadata groups. Default: 50000000. 0 disables the warning. Use the same value on all nodes.
+        volume_warn_files: u64 = 50_000_000,
         /// Number of threads that serve requests; disk writes use separate threads. Default: 0, one per CPU. If several
         /// nodes share a machine, set it to each node's share of the CPUs, because waking an idle thread costs more
         /// than most requests.
@@ -179,7 +183,8 @@ settings! {
         keep_logs: u64 = 10_000,
         /// Maximum log entries per message to a follower. Default: 512.
         max_batch: u64 = 512,
-        /// Size of the cache of recent log entries, shared by all groups, in MiB. Default: 32.
+        /// Size of the cache of recent log entries, shared by all groups, in MiB. Default: 32, which is scaled to the
+        /// machine's memory.
         cache_mib: u64 = 32,
         /// Size of a Raft log segment file, in MiB, from 8 to 1024. Default: 64. Smaller segments use less disk space
         /// and shorten startup. Applies only to new segments.
@@ -193,9 +198,10 @@ settings! {
     /// The metadata storage engine.
     RecordSettings {
         /// Size of the block cache, in MiB. Default: 64. Raise it if the metadata working set no longer fits, so that
-        /// stat and readdir read from disk.
+        /// stat and readdir read from disk. The default is scaled to the machine's memory.
         cache_mib: u64 = 64,
-        /// Size of the cache of frequently used records in front of the engine, in MiB. Default: 32.
+        /// Size of the cache of frequently used records in front of the engine, in MiB. Default: 32, which is scaled to
+        /// the machine's memory.
         hot_mib: u64 = 32,
         /// Size of each metadata group's write buffer (memtable), in MiB. Default: 8. A smaller buffer uses less
         /// memory; a larger one reduces write amplification. Applies only to replicas created on this node afterwards.
@@ -214,13 +220,17 @@ impl RecordSettings {
 settings! {
     /// The chunk server.
     ChunkSettings {
-        /// Size of a chunk segment file, in MiB, from 8 to 4096. Default: 64. Applies only to new segments.
+        /// Size of a chunk segment file, in MiB, from 8 to 4096. Applies only to new segments. Default: 64, which
+        /// becomes 1024 once a disk of 1 TB or more holds 1,024 segments. Any other value is exact.
         segment_mib: u64 = 64,
         /// Disk space that chunks leave free for metadata, in MiB. With less free space, the node reports itself as
         /// full and accepts no new chunks. Default: 512.
         reserve_mib: u64 = 512,
         /// Size of the chunk index cache, in MiB. Default: 64.
         index_cache_mib: u64 = 64,
+        /// A directory for the chunk index alone, such as one on an SSD. Each node needs its own. Default: "", the data
+        /// directory. An index that is missing there, stale or another node's is rebuilt from the segments.
+        index_dir: PathBuf = PathBuf::new(),
         /// Maximum concurrent chunk writes, in units of a full 4 MiB chunk; smaller chunks count for less. Further
         /// writes are told to retry. Default: 8. Raise it if many clients write large files at once and the disks and
         /// network have headroom. Each unit takes about 30 MiB of memory.
@@ -234,9 +244,9 @@ settings! {
         /// old extent map. Default: 60. A shorter period reclaims space sooner; a longer one makes fewer readers retry.
         #[serde(rename = "gc_grace_s", alias = "keep_freed_s")]
         keep_freed_s: u64 = 60,
-        /// Minimum duration of one orphan scan, in seconds. The scan deletes chunks that were uploaded but never
-        /// referenced, and chunks of placement groups that this node has left. Default: 14400. A shorter scan reclaims
-        /// them sooner but sends more queries to the metadata groups.
+        /// Interval of the orphan scan, in seconds. It deletes recent chunks that were uploaded but never referenced,
+        /// and checks all other chunks within 180 intervals. Default: 14400. A shorter interval reclaims space sooner
+        /// but sends more queries to the metadata groups.
         #[serde(rename = "orphan_scan_s", alias = "walk_s")]
         walk_s: u64 = 14_400,
         /// Rate limit of the scrub, which verifies the checksums of all chunks in the background, in MiB/s. Default: 8,
@@ -251,6 +261,9 @@ settings! {
         /// How long a chunk must be missing on this node before it is repaired from another member, in seconds; until
         /// then it may still be in flight or being deleted. Default: 60. Backfill after an outage does not wait.
         missing_s: u64 = 60,
+        /// Flush latency from which the disk may count as slow, in milliseconds. It must also stay five times as slow as
+        /// the other nodes' disks without being busy. Default: 200. 0 turns the detection of degraded disks off.
+        slow_disk_ms: u64 = 200,
     }
 }
 
@@ -260,7 +273,7 @@ impl ChunkSettings {
         Duration::from_secs(self.keep_freed_s)
     }
 
-    /// The minimum duration of one orphan scan: the setting `orphan_scan_s`.
+    /// The interval of the orphan scan: the setting `orphan_scan_s`.
     pub fn orphan_scan(&self) -> Duration {
         Duration::from_secs(self.walk_s)
     }
@@ -341,6 +354,29 @@ impl Settings {
         adapt(&mut self.chunks.max_puts, former.chunks.max_puts, new.chunks.max_puts);
         adapt(&mut self.chunks.max_gets, former.chunks.max_gets, new.chunks.max_gets);
         self.role = role;
+        self
+    }
+
+    /// Fits a server's caches and buffers to a machine. Values that differ from their defaults are kept.
+    #[must_use]
+    pub fn for_machine(mut self, machine: Resources) -> Settings {
+        if self.role == Role::Edge {
+            return self;
+        }
+        let usual = Settings::default();
+        let least = Settings::of(Role::Edge).chunks;
+
+        let fit = |mib: &mut u64, usual| adapt(mib, usual, machine.cache_size(usual));
+        fit(&mut self.raft.cache_mib, usual.raft.cache_mib);
+        fit(&mut self.records.cache_mib, usual.records.cache_mib);
+        fit(&mut self.records.hot_mib, usual.records.hot_mib);
+
+        // These only shrink: a chunk server has one disk, however large its machine is.
+        let ChunkSettings { index_cache_mib: index_mib, max_puts, max_gets, .. } = usual.chunks;
+        let shrunk = |usual: usize, least| (machine.cache_size(usual as u64) as usize).clamp(least, usual);
+        adapt(&mut self.chunks.index_cache_mib, index_mib, machine.cache_size(index_mib).min(index_mib));
+        adapt(&mut self.chunks.max_puts, max_puts, shrunk(max_puts, least.max_puts));
+        adapt(&mut self.chunks.max_gets, max_gets, shrunk(max_gets, least.max_gets));
         self
     }
 

@@ -14,7 +14,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use weft_client::fs::Fs;
-use weft_client::{Caller, Identities, Ino, Refusal, VolumeId};
+use weft_client::{Caller, Identities, Ino, Refusal, Resources, VolumeId};
 use weft_dataops::RevisionCache;
 use weft_dataops::tracking::Roots;
 use weft_listener::{Body, Service, Status, text};
@@ -46,7 +46,7 @@ impl Server {
         Server {
             identities: Identities::new(fs, options.connect.clone()).with_capacity(MAX_USERS),
             roots: Arc::new(options.roots.clone()),
-            cache: Arc::new(RevisionCache::new(CACHE_BYTES)),
+            cache: Arc::new(RevisionCache::new(Resources::get().cache_bytes(CACHE_BYTES))),
             own,
             options,
             requests,

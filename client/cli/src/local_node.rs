@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use weft_client::{ConnectError, ConnectOptions, Connector};
+use weft_client::{ConnectError, ConnectOptions, Connector, Resources};
 use weft_node::disk::RealDisk;
 use weft_node::env::NodeEnv;
 use weft_node::identity::{DataDirLock, Identity};
@@ -49,6 +49,15 @@ pub(crate) fn load(config: &Path) -> Result<Settings, Failure> {
 
 /// Starts a node.
 pub(crate) async fn start(settings: Settings) -> Result<Running, Failure> {
+    let machine = Resources::get();
+    let settings = settings.for_machine(machine);
+    tracing::info!(
+        cores = machine.cores_for(settings.threads),
+        memory_mib = machine.memory_bytes >> 20,
+        record_cache_mib = settings.records.cache_mib,
+        "sized for this machine"
+    );
+
     let data_dir = settings.data.display().to_string();
     let (mut parts, lock) = parts(&settings)?;
     let secure = key_store::read(&*parts.disk).await.map_err(|error| Failure::new(error.to_string()))?.is_some();

@@ -39,7 +39,6 @@ fn main() -> ExitCode {
     };
     let cli = Cli::from_args(command_line).unwrap_or_else(|error| error.exit());
 
-    system::tune_buffers(commands::is_small(&cli.command));
     system::raise_open_files();
     output::log_to_stderr(cli.command.default_log());
     match run(cli) {
@@ -56,7 +55,10 @@ fn run(cli: Cli) -> Result<(), Failure> {
         return commands::completions::run(shell);
     }
 
-    let mut runtime = match commands::threads(&cli.command)? {
+    let threads = commands::threads(&cli.command)?;
+    system::tune_buffers(commands::is_small(&cli.command), threads);
+
+    let mut runtime = match threads {
         Some(1) => tokio::runtime::Builder::new_current_thread(),
         threads => {
             let mut many = tokio::runtime::Builder::new_multi_thread();

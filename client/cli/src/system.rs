@@ -8,12 +8,12 @@ use std::path::Path;
 use rustix::fs::Mode;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit, setsid};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use weft_client::Cred;
+use weft_client::{Cred, Resources};
 
 /// Tunes glibc's allocator to retain large buffers. Messages of a megabyte or more are allocated constantly, and
 /// faulting in fresh pages for each costs more than copying it (decision 0006). With `small`, it returns them to the
-/// kernel instead.
-pub(crate) fn tune_buffers(small: bool) {
+/// kernel instead. `threads` are those of the runtime, if not one per CPU.
+pub(crate) fn tune_buffers(small: bool, threads: Option<usize>) {
     #[cfg(target_env = "gnu")]
     {
         /// The mmap and trim thresholds on a small machine.
@@ -25,20 +25,30 @@ pub(crate) fn tune_buffers(small: bool) {
         const TRIM_THRESHOLD: i32 = 256 << 20;
         /// Address space reserved whenever a heap grows. Without it, secondary arenas make one system call per page.
         const TOP_PAD: i32 = 64 << 20;
-        const ARENAS: i32 = 2;
+
+        let machine = Resources::get();
+        let arenas = arenas(machine, if small { Some(1) } else { threads });
+        let retained = |usual: i32| machine.cache_size(usual as u64).min(usual as u64) as i32;
 
         // SAFETY: mallopt only sets allocator parameters, and no other thread is running yet.
         unsafe {
             if libc::mallopt(libc::M_MMAP_THRESHOLD, if small { SMALL_THRESHOLD } else { MMAP_THRESHOLD }) == 0 {
                 libc::mallopt(libc::M_MMAP_THRESHOLD, FALLBACK_MMAP_THRESHOLD);
             }
-            libc::mallopt(libc::M_TRIM_THRESHOLD, if small { SMALL_THRESHOLD } else { TRIM_THRESHOLD });
+            libc::mallopt(libc::M_TRIM_THRESHOLD, if small { SMALL_THRESHOLD } else { retained(TRIM_THRESHOLD) });
             if !small {
-                libc::mallopt(libc::M_TOP_PAD, TOP_PAD);
+                libc::mallopt(libc::M_TOP_PAD, retained(TOP_PAD));
             }
-            libc::mallopt(libc::M_ARENA_MAX, ARENAS);
+            libc::mallopt(libc::M_ARENA_MAX, arenas);
         }
     }
+}
+
+/// One arena for each busy thread avoids lock contention. Each retains free memory, so there is at most one per GiB.
+#[cfg(target_env = "gnu")]
+fn arenas(machine: Resources, threads: Option<usize>) -> i32 {
+    let cores = machine.cores_for(threads.unwrap_or(0)) as u64;
+    cores.min(machine.memory_bytes >> 30).clamp(2, 16) as i32
 }
 
 /// Raises the soft limit on open files to the hard limit: stores and connections need many.
@@ -92,7 +102,7 @@ pub(crate) fn ignores_hangup() -> bool {
 
 /// The number of CPUs available to this process.
 pub(crate) fn cpus() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
+    Resources::get().cores
 }
 
 /// Sends SIGTERM to a child process. It must not have been reaped, or its pid could have been reused.
@@ -106,6 +116,14 @@ pub(crate) fn terminate(pid: u32) {
 mod tests {
     use super::*;
     use std::os::unix::fs::MetadataExt;
+
+    #[test]
+    #[cfg(target_env = "gnu")]
+    fn arenas_follow_threads_and_memory() {
+        let server = Resources::new(32, 128 << 30);
+        assert_eq!([None, Some(8), Some(1)].map(|threads| arenas(server, threads)), [16, 8, 2]);
+        assert_eq!(arenas(Resources::new(32, 4 << 30), None), 4);
+    }
 
     #[test]
     fn cred_matches_the_process() {

@@ -28,7 +28,7 @@ use axum::http::uri::Authority;
 use axum::routing::{get, post};
 use tokio::net::TcpListener;
 use weft_client::fs::Fs;
-use weft_client::{ConnectOptions, Identities};
+use weft_client::{ConnectOptions, Identities, Resources};
 use weft_dataops::RevisionCache;
 use weft_dataops::tracking::{Roots, Tracking};
 use weft_oidc::{Endpoints, Provider, Url, login};
@@ -171,7 +171,7 @@ pub async fn serve_with(
         monitor: Default::default(),
         roots: Arc::new(platform.roots.clone()),
         platform,
-        cache: Arc::new(RevisionCache::new(CACHE_BYTES)),
+        cache: Arc::new(RevisionCache::new(Resources::get().cache_bytes(CACHE_BYTES))),
     });
 
     tokio::select! {

@@ -132,3 +132,16 @@ fn renamed_keys_are_printed_under_the_new_name_and_accepted_under_both() {
     let both = Settings::parse("[chunks]\nwalk_s = 1\norphan_scan_s = 2\n", "weft.toml").unwrap_err().to_string();
     assert!(both.contains("duplicate") && both.contains("orphan_scan_s"), "{both}");
 }
+
+#[test]
+fn only_defaults_follow_the_machine() {
+    let sizes = |text: &str, memory_mib: u64| {
+        let fitted = Settings::parse(text, "weft.toml").unwrap().for_machine(Resources::new(8, memory_mib << 20));
+        (fitted.records.cache_mib, fitted.chunks.index_cache_mib, fitted.chunks.max_puts)
+    };
+
+    assert_eq!(sizes("", 256), (16, 16, 4));
+    assert_eq!(sizes("", 128 << 10), (512, 64, 8));
+    assert_eq!(sizes("records.cache_mib = 100", 256), (100, 16, 4));
+    assert_eq!(sizes("role = 'edge'", 128 << 10), (8, 8, 4));
+}

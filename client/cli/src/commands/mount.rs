@@ -51,6 +51,8 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, notify_parent: bool) 
         connecting.read_leases = true;
         connecting.read_near = true;
         connecting.flush_after = FLUSH_AFTER;
+        connecting.read_cache_bytes = weft_client::Resources::get().cache_size(connecting.read_cache_bytes);
+        connecting.readahead_bytes = connecting.readahead_bytes.min(connecting.read_cache_bytes / 4);
         let client = connect_by(connector(to, connecting, credential(to)?.map(CredentialFile::reloading))).await?;
         if let Some(dir) = &args.cache_dir {
             use_cache(&client, dir, args).await?;
