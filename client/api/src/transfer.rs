@@ -1,10 +1,14 @@
 //! Files as the bodies of requests and responses, a piece at a time.
 
+use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::LazyLock;
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use http::{HeaderValue, Method, Response, StatusCode, header};
-use weft_client::{Caller, Kind, Refusal, fs};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::task::{JoinError, JoinHandle};
+use weft_client::{Caller, Kind, Refusal, Resources, fs};
 use weft_listener::start_download;
 
 use crate::call::Call;
@@ -13,7 +17,14 @@ use crate::error::{Cause, Error, Result};
 /// One chunk.
 const UPLOAD_PIECE_BYTES: usize = 4 << 20;
 const DOWNLOAD_PIECE_BYTES: u64 = 256 << 10;
+/// Every transfer may have this many, so stalled downloads cannot stop others.
 const PIECES_IN_FLIGHT: usize = 3;
+const MAX_WINDOW_PIECES: usize = 32;
+const READAHEAD_BYTES: usize = 32 << 20;
+
+/// The further pieces that all downloads share.
+static SPARE_PIECES: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(Resources::get().cache_bytes(READAHEAD_BYTES) / DOWNLOAD_PIECE_BYTES as usize));
 
 /// Writes the body to a file, shows it to `inspect` in order, and returns its size. The caller closes the file.
 pub(crate) async fn receive(
@@ -96,10 +107,49 @@ pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str, hash: Opt
     };
 
     let sent = if call.head.method == Method::HEAD { 0..0 } else { start..end };
-    let pieces = stream::iter(sent.step_by(DOWNLOAD_PIECE_BYTES as usize)).map(read).buffered(PIECES_IN_FLIGHT);
+    let pieces = read_ahead(sent.step_by(DOWNLOAD_PIECE_BYTES as usize).map(read), &SPARE_PIECES);
     let body = start_download(pieces.boxed()).await?;
 
     Ok(response.header(header::CONTENT_LENGTH, end - start).body(body).expect("the headers are valid"))
+}
+
+/// Runs reads ahead of their consumer, and yields the results in order. The window doubles whenever the consumer has
+/// to wait, so it grows with the bandwidth-delay product.
+///
+/// Each read is a task. One that a stalled consumer left unpolled would hold its connection's flow-control window.
+fn read_ahead<T: Send + 'static>(
+    mut reads: impl Iterator<Item: Future<Output = T> + Send + 'static>,
+    spare: &'static Semaphore,
+) -> impl Stream<Item = T> {
+    let mut started: VecDeque<JoinHandle<T>> = VecDeque::new();
+    let mut borrowed: Vec<SemaphorePermit<'static>> = Vec::new();
+    let mut pieces_since_wait = 0;
+
+    let next_read = move || {
+        pieces_since_wait += 1;
+        if started.front().is_some_and(|read| !read.is_finished()) {
+            let window = PIECES_IN_FLIGHT + borrowed.len();
+            let growth = window.min(MAX_WINDOW_PIECES - window);
+            borrowed.extend((0..growth).map_while(|_| spare.try_acquire().ok()));
+            pieces_since_wait = 0;
+        } else if pieces_since_wait > MAX_WINDOW_PIECES {
+            // The consumer is the slower side, and other downloads may need the memory.
+            borrowed.pop();
+        }
+
+        let free = PIECES_IN_FLIGHT + borrowed.len() - started.len();
+        started.extend(reads.by_ref().take(free).map(tokio::spawn));
+        started.pop_front()
+    };
+
+    stream::iter(std::iter::from_fn(next_read)).then(|read| async {
+        match read.await.map_err(JoinError::try_into_panic) {
+            Ok(result) => result,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // The runtime is shutting down, and drops the consumer too.
+            Err(Err(_)) => std::future::pending().await,
+        }
+    })
 }
 
 /// `None` unless it is one range, which means the whole file. An empty range cannot be satisfied.
@@ -116,11 +166,53 @@ fn parse_range(text: &str, size: u64) -> Option<Range<u64>> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    /// Consumes 200 pieces of an endless download from a slow cluster. Returns the most in flight, and the download.
+    async fn download(spare: &'static Semaphore) -> (usize, impl Stream<Item = usize> + Unpin) {
+        let started = Arc::new(AtomicUsize::new(0));
+        let counter = started.clone();
+        let reads = std::iter::repeat_with(move || {
+            let number = counter.fetch_add(1, Ordering::Relaxed);
+            async move {
+                tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+                number
+            }
+        });
+
+        let mut pieces = read_ahead(reads, spare).boxed();
+        let mut most = 0;
+        for number in 0..200 {
+            assert_eq!(pieces.next().await, Some(number));
+            most = most.max(started.load(Ordering::Relaxed) - number);
+        }
+        (most, pieces)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn downloads_widen_their_windows_within_a_shared_budget() {
+        const SPARE: usize = MAX_WINDOW_PIECES - PIECES_IN_FLIGHT;
+        static BUDGET: Semaphore = Semaphore::const_new(SPARE);
+
+        let (most, mut stalled) = download(&BUDGET).await;
+        assert_eq!(most, MAX_WINDOW_PIECES);
+        assert_eq!(download(&BUDGET).await.0, PIECES_IN_FLIGHT);
+
+        for _ in 0..2 * MAX_WINDOW_PIECES {
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            stalled.next().await;
+        }
+        assert_eq!(BUDGET.available_permits(), SPARE, "a slow consumer returns what it borrowed");
+    }
+
     #[test]
     fn ranges_are_clipped_to_the_file() {
         let cases = [("2-4", Some(2..5)), ("2-", Some(2..10)), ("-30", Some(0..10)), ("10-", Some(10..10))];
         for (text, expected) in cases.into_iter().chain([("4-2", None), ("0-1,3-4", None)]) {
-            assert_eq!(super::parse_range(&format!("bytes={text}"), 10), expected, "{text}");
+            assert_eq!(parse_range(&format!("bytes={text}"), 10), expected, "{text}");
         }
     }
 }
