@@ -101,9 +101,9 @@ def scp(machines, source, line):
     machines[host].sh(f"cat >{target} <<'END'\n{text.rstrip()}\nEND\nchmod {mode} {target}", user or "root")
 
 
-def follow_guide(machines, share):
-    blocks = re.findall(r"```sh\n# on (.*?)(?:, as (\w+))?\n(.*?)```", GUIDE.read_text(), re.DOTALL)
-    assert len(blocks) == GUIDE.read_text().count("```sh")
+def follow(guide: str, machines: dict[str, Machine], share: str) -> None:
+    blocks = re.findall(r"```sh\n# on (.*?)(?:, as (\w+))?\n(.*?)```", guide, re.DOTALL)
+    assert len(blocks) == guide.count("```sh")
     for hosts, user, script in blocks:
         for host in re.split(", | and ", hosts):
             for line in script.replace("\\\n", "").replace("/usr/share/weft", share).splitlines():
@@ -176,21 +176,30 @@ def check_beside_a_node(node, share):
         assert "weft-nodes.target" in node.sh(f"systemctl show -p After {unit}")
 
 
+def share_of(package: Path) -> str:
+    return "/usr/share/weft" if package.suffix == ".deb" else "/usr/local/share/weft"
+
+
+def boot(stack: contextlib.ExitStack, names: list[str], package: Path) -> dict[str, Machine]:
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    # An overlay's upper layer must not be inside its lower one.
+    run("mount", "--mkdir", "-t", "tmpfs", "tmpfs", directory / "memory")
+    stack.callback(run, "umount", directory / "memory")
+    switch = namespace(stack, "switch")
+    switch("link add switch up type bridge")
+    machines = {name: Machine(stack, directory, name, switch) for name in names}
+    for machine in machines.values():
+        machine.install(package)
+    return machines
+
+
 def main(package):
-    share = "/usr/share/weft" if package.suffix == ".deb" else "/usr/local/share/weft"
+    share = share_of(package)
     with contextlib.ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        # An overlay's upper layer must not be inside its lower one.
-        run("mount", "--mkdir", "-t", "tmpfs", "tmpfs", directory / "memory")
-        stack.callback(run, "umount", directory / "memory")
-        switch = namespace(stack, "switch")
-        switch("link add switch up type bridge")
-        machines = {name: Machine(stack, directory, name, switch) for name in HOSTS}
-        for machine in machines.values():
-            machine.install(package)
+        machines = boot(stack, list(HOSTS), package)
         shutil.copy(shutil.which("promtool"), machines["node1"].root / "usr/local/bin")
         machines["laptop"].sh("groupadd --gid 1500 anna; useradd --create-home --uid 1500 --gid 1500 anna")
-        follow_guide(machines, share)
+        follow(GUIDE.read_text(), machines, share)
         check(machines, share)
     print(f"passed: {package.name}")
 
