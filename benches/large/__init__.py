@@ -1,0 +1,1 @@
+"""The benchmark of large nodes and growing clusters (docs/operating/scaling.md)."""
