@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::ids::{Ino, NodeId, VolumeId};
+use weft_core::level::FeatureLevel;
 use weft_core::name::Name;
 use weft_core::namespace::inode::SlotRef;
 use weft_core::namespace::query::Found;
@@ -191,7 +192,29 @@ impl Client {
         at: Option<&[u8]>,
     ) -> Result<Volume> {
         let token = self.shared.parts.dice.roll();
-        let new = NewVolume { name: name.to_string(), replication, token, tenant, from: None, for_rollback: false };
+        let new = NewVolume { name: name.to_string(), replication, token, tenant, ..NewVolume::default() };
+        self.new_volume(new, at).await
+    }
+
+    /// Like [`Client::create_tenant_volume`], in a metadata group that holds only this volume and its clones. A volume
+    /// never changes its group, so use it for one that will be very large or very busy.
+    ///
+    /// # Errors
+    /// As [`Client::create_tenant_volume`]; also below [`FeatureLevel::REFERENCES`], or if no group can be added.
+    pub async fn create_volume_in_own_group(
+        &self,
+        tenant: u32,
+        name: &str,
+        replication: u8,
+        at: Option<&[u8]>,
+    ) -> Result<Volume> {
+        // A node of an earlier release would ignore the request for a group, and create the volume.
+        let reports = self.node_reports(&self.cluster_map()).await;
+        let unknown = || Refusal::Unknown { why: "no node has reported the cluster's feature level".into() };
+        crate::cluster_level(&reports).ok_or_else(unknown)?.require(FeatureLevel::REFERENCES)?;
+
+        let token = self.shared.parts.dice.roll();
+        let new = NewVolume { name: name.into(), replication, token, tenant, own_group: true, ..NewVolume::default() };
         self.new_volume(new, at).await
     }
 

@@ -39,6 +39,7 @@ impl Client {
             tenant: source.info.tenant.0,
             from: Some(Origin { volume: source.id(), epoch: snapshot.epoch }),
             for_rollback: false,
+            own_group: false,
         }
     }
 

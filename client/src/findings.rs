@@ -31,6 +31,8 @@ pub(crate) struct Findings {
     pub(crate) volumes_without_records: Vec<VolumeId>,
     pub(crate) spaces_with_lost_chunks: Vec<SpaceId>,
     pub(crate) unfenced_promotions: Vec<VolumeId>,
+    /// Each with its number of files.
+    pub(crate) large_volumes: Vec<(VolumeId, u64)>,
     pub(crate) mirrors: Vec<MirrorTrouble>,
     pub(crate) relocations: Vec<Relocation>,
     pub(crate) tiers: Vec<TierTrouble>,
@@ -41,6 +43,7 @@ pub(crate) struct Findings {
     pub(crate) rival: Option<SiteId>,
     pub(crate) fenced_by: Option<SiteId>,
     pub(crate) fence_trouble: Option<String>,
+    pub(crate) disk_degraded: Option<String>,
 }
 
 /// A node's two times.
@@ -142,6 +145,7 @@ impl From<pb::NodeFindings> for Findings {
             fence_trouble: Some(wire.fence_trouble).filter(|why| !why.is_empty()),
             last_backup: Some(wire.last_backup).filter(|time| *time != 0),
             import: wire.import.map(import),
+            disk_degraded: Some(wire.disk_degraded).filter(|why| !why.is_empty()),
             is_reverted: wire.reverted,
             reverts: wire.reverts,
             replicas_set_aside: wire.replicas_set_aside,
@@ -150,6 +154,7 @@ impl From<pb::NodeFindings> for Findings {
             volumes_without_records: wire.volumes_without_records.into_iter().map(VolumeId).collect(),
             spaces_with_lost_chunks: wire.spaces_with_lost_chunks.into_iter().map(SpaceId).collect(),
             unfenced_promotions: wire.unfenced_promotions.into_iter().map(VolumeId).collect(),
+            large_volumes: wire.large_volumes.iter().map(|large| (VolumeId(large.volume), large.files)).collect(),
             mirrors: wire.mirrors.into_iter().map(mirror).collect(),
             tiers: wire.tiers.into_iter().map(TierTrouble::from).collect(),
             relocations: wire.relocations.into_iter().map(relocation).collect(),

@@ -40,7 +40,8 @@ use crate::findings::Findings;
 use crate::read_stream::ReadStream;
 use crate::releases::HeldReleases;
 use crate::servers::{
-    Call, Deletion, GetChunk, Located, NewVolume, NodeCommand, Piece, PromotionScope, PutChunk, Quota, Recalls, Servers,
+    Call, Deletion, GetChunk, Located, MapUpdate, NewVolume, NodeCommand, Piece, PromotionScope, PutChunk, Quota,
+    Recalls, Servers,
 };
 use crate::status::{CatchUp, ChunkHealth, GroupReport, NodeReport};
 use crate::tickets::Tickets;
@@ -232,14 +233,13 @@ impl Servers for Grpc {
             .map_err(|error| Refusal::Invalid { why: format!("malformed reply: {error}") })
     }
 
-    async fn map(&self, addr: &str, call: Call, have: u64) -> Result<Option<ClusterMap>, Refusal> {
+    async fn map(&self, addr: &str, call: Call, have: u64, digest: u64) -> Result<MapUpdate, Refusal> {
         let wait = call.wait;
-        let request = pb::MapRequest { envelope: Some(envelope(call).to_wire()), have_version: have };
+        let request =
+            pb::MapRequest { envelope: Some(envelope(call).to_wire()), have_version: have, have_weights: Some(digest) };
         let reply = answer(addr, wait, self.site(addr)?.map(request)).await?;
-        match reply.map.is_empty() {
-            true => Ok(None),
-            false => parse_map(&reply.map).map(Some),
-        }
+        let map = if reply.map.is_empty() { None } else { Some(parse_map(&reply.map)?) };
+        Ok(MapUpdate { map, weights: reply.weights.map(Into::into) })
     }
 
     async fn client_id(&self, addr: &str, call: Call) -> Result<ClientId, Refusal> {
@@ -263,6 +263,7 @@ impl Servers for Grpc {
             from_volume: new.from.map_or(0, |from| from.volume.0),
             from_epoch: new.from.map_or(0, |from| from.epoch.0),
             for_rollback: new.for_rollback,
+            own_group: new.own_group,
         };
         let reply = answer(addr, wait, self.site(addr)?.create_volume(request)).await?;
         Ok(VolumeId(reply.volume))

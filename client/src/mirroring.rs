@@ -88,7 +88,7 @@ impl Client {
     /// As [`Client::create_volume`].
     pub async fn create_mirror_volume(&self, name: &str, replication: u8, at: Option<&[u8]>) -> Result<Volume, Error> {
         let token = weft_core::mirror::reserved::token(self.shared.parts.dice.roll());
-        let new = NewVolume { name: name.into(), replication, token, tenant: 0, from: None, for_rollback: false };
+        let new = NewVolume { name: name.into(), replication, token, ..NewVolume::default() };
         self.new_volume(new, at).await
     }
 }

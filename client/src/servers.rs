@@ -16,6 +16,7 @@ use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
 use weft_core::site::ClusterMap;
 use weft_core::site::numbers::NumberSkip;
+use weft_core::site::plan::WriteWeights;
 use weft_core::storage::{StorageAsk, StorageReply};
 use weft_proto::convert::Watching;
 use weft_proto::pb;
@@ -96,7 +97,7 @@ pub(crate) struct Deletion {
 }
 
 /// A volume to create.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NewVolume {
     pub(crate) name: String,
     pub(crate) replication: u8,
@@ -107,6 +108,14 @@ pub(crate) struct NewVolume {
     pub(crate) from: Option<Origin>,
     /// Whether the clone is to replace the snapshot's volume.
     pub(crate) for_rollback: bool,
+    /// Whether it gets a metadata group to itself.
+    pub(crate) own_group: bool,
+}
+
+/// The reply to a request for the map. It leaves out what the caller has.
+pub(crate) struct MapUpdate {
+    pub(crate) map: Option<ClusterMap>,
+    pub(crate) weights: Option<WriteWeights>,
 }
 
 /// What a promotion swaps.
@@ -172,8 +181,8 @@ pub(crate) trait Servers: Send + Sync + 'static {
     ) -> Result<GovernAnswer, Refusal> {
         Err(Refusal::Unsupported { what: "governance".into() })
     }
-    /// The cluster map, or `None` if version `have` is current.
-    async fn map(&self, addr: &str, call: Call, have: u64) -> Result<Option<ClusterMap>, Refusal>;
+    /// The cluster map and the write weights, given the version and the digest of those that the caller has.
+    async fn map(&self, addr: &str, call: Call, have: u64, digest: u64) -> Result<MapUpdate, Refusal>;
     /// Allocates a client id.
     async fn client_id(&self, addr: &str, call: Call) -> Result<ClientId, Refusal>;
     async fn create_volume(&self, addr: &str, call: Call, new: NewVolume) -> Result<VolumeId, Refusal>;

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::ids::{ClientId, GroupId, NodeId, PgId, SpaceId};
 use weft_core::refusal::Refusal;
+use weft_core::site::plan::WriteWeights;
 use weft_core::site::{ClusterMap, MapIndex, Node, NodeStatus, Pg};
 
 use crate::client::Shared;
@@ -25,6 +26,7 @@ const FAILURE_PENALTY: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct Topology {
     map: Mutex<Arc<MapIndex>>,
+    write_weights: Mutex<Arc<WriteWeights>>,
     leaders: Mutex<BTreeMap<GroupId, NodeId>>,
     failed: Mutex<BTreeMap<NodeId, Instant>>,
     refreshing: tokio::sync::Mutex<()>,
@@ -41,6 +43,14 @@ impl Topology {
 
     pub(crate) fn index(&self) -> Arc<MapIndex> {
         self.map.lock().clone()
+    }
+
+    pub(crate) fn write_weights(&self) -> Arc<WriteWeights> {
+        self.write_weights.lock().clone()
+    }
+
+    pub(crate) fn set_write_weights(&self, weights: WriteWeights) {
+        *self.write_weights.lock() = Arc::new(weights);
     }
 
     /// Caches a map if it is newer than the current one.
@@ -163,10 +173,16 @@ impl Shared {
             let mut last = Refusal::Unknown { why: "no node address is known".into() };
             for addr in self.topology.addrs(&self.options.addrs) {
                 let have = self.topology.map().version;
+                let digest = self.topology.write_weights().digest();
+                let ask = || self.servers.map(&addr, self.plain_call(self.options.attempt), have, digest);
+
                 let asked = Instant::now();
-                match self.with_reload(|| self.servers.map(&addr, self.plain_call(self.options.attempt), have)).await {
-                    Ok(map) => {
-                        if let Some(map) = map {
+                match self.with_reload(ask).await {
+                    Ok(update) => {
+                        if let Some(weights) = update.weights {
+                            self.topology.set_write_weights(weights);
+                        }
+                        if let Some(map) = update.map {
                             self.topology.offer(map);
                         }
                         *self.topology.refreshed.lock() = Some(asked);

@@ -8,7 +8,9 @@ pub use crate::deprecated::map::*;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use weft_core::ids::{NodeId, PgId, ReplicaId};
+use weft_core::site::plan::WriteWeights;
 use weft_core::site::{ClusterMap, MapIndex, Node, Pg};
+use weft_proto::pb;
 
 /// Holds the latest cluster map. Clones share it.
 #[derive(Clone, Default)]
@@ -16,6 +18,7 @@ pub struct SharedMap {
     latest: Arc<watch::Sender<Arc<ClusterMap>>>,
     index: Arc<Mutex<Arc<MapIndex>>>,
     moved: Arc<Mutex<BTreeMap<NodeId, Moved>>>,
+    write_weights: Arc<Mutex<Arc<WriteWeights>>>,
 }
 
 /// An address change reported by the node itself. The map changes only by a commit, which needs a quorum whose members
@@ -47,6 +50,21 @@ impl SharedMap {
             }
             newer
         });
+    }
+
+    /// The latest advice of the system group's leader to writers.
+    pub(crate) fn write_weights(&self) -> Arc<WriteWeights> {
+        self.write_weights.lock().clone()
+    }
+
+    pub(crate) fn set_write_weights(&self, weights: WriteWeights) {
+        *self.write_weights.lock() = Arc::new(weights);
+    }
+
+    /// The write weights for a caller that has asked for them with the digest of others.
+    pub(crate) fn other_weights(&self, have: Option<u64>) -> Option<pb::WriteWeights> {
+        let weights = self.write_weights();
+        (weights.digest() != have?).then(|| weights.as_ref().into())
     }
 
     /// Subscribes to map updates.

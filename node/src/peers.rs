@@ -30,6 +30,10 @@ impl Peers {
         Peers { dial, map, channels: Arc::default() }
     }
 
+    pub(crate) fn map(&self) -> &SharedMap {
+        &self.map
+    }
+
     /// The channel to a node in the cluster map.
     ///
     /// # Errors

@@ -10,7 +10,7 @@ use weft_core::broken::{self, Variant};
 use weft_core::checksum::block_sums;
 use weft_core::ids::{ChunkId, PgId, ReplicaId};
 use weft_core::refusal::Refusal;
-use weft_core::site::{MemberState, Pg};
+use weft_core::site::{ClusterMap, MemberState, Pg};
 
 use super::{ChunkLocation, MAX_RENEWALS, RENEWAL_DELAY, StoredChunk};
 use crate::client::Shared;
@@ -160,41 +160,51 @@ impl Shared {
         }
     }
 
-    /// Picks one of the healthiest usable placement groups of a random sample, and the member to send the chunk to.
+    /// Picks the healthiest usable placement group of a random sample, and the member to send the chunk to.
     fn choose_pg(&self, factor: u8, avoid: &BTreeSet<PgId>) -> Option<(Pg, ReplicaId, String)> {
-        self.choose_among(PG_SAMPLE, factor, avoid).or_else(|| self.choose_among(usize::MAX, factor, avoid))
+        let map = self.topology.index();
+        let weights = self.topology.write_weights();
+        let seed = self.parts.dice.roll();
+        let start = self.parts.dice.roll();
+
+        // Health comes before the weights: any group, even a closed one, is used if those drawn are worse.
+        let drawn = weights.draw(seed, |random| map.sample_pgs(factor, 1, random).next()).take(PG_SAMPLE);
+        let candidates = drawn.chain(map.sample_pgs(factor, usize::MAX, start)).filter(|pg| !avoid.contains(&pg.id));
+        let usable = candidates.filter_map(|pg| Some((pg, self.rank(&map, pg)?)));
+
+        let mut best = None;
+        let mut lowest = usize::MAX;
+        for (pg, (penalty, to)) in usable.take(2 * PG_SAMPLE) {
+            if penalty < lowest {
+                lowest = penalty;
+                best = Some((pg, to));
+            }
+            if penalty == 0 {
+                break;
+            }
+        }
+
+        let (pg, to) = best?;
+        Some((pg.clone(), to, map.node(to.node)?.addr.clone()))
     }
 
-    fn choose_among(&self, sample: usize, factor: u8, avoid: &BTreeSet<PgId>) -> Option<(Pg, ReplicaId, String)> {
-        let map = self.topology.index();
-        let usable: Vec<(usize, &Pg, ReplicaId, &String)> = map
-            .sample_pgs(factor, sample, self.parts.dice.roll())
-            .filter(|pg| !avoid.contains(&pg.id))
-            .filter_map(|pg| {
-                let serving: Vec<_> = pg.members.iter().filter(|member| member.state == MemberState::Serving).collect();
-                if serving.len() < usize::from(factor.min(2)) {
-                    return None;
-                }
+    /// The penalty of a usable placement group, and its first serving member.
+    fn rank(&self, map: &ClusterMap, pg: &Pg) -> Option<(usize, ReplicaId)> {
+        let serving: Vec<_> = pg.members.iter().filter(|member| member.state == MemberState::Serving).collect();
+        if serving.len() < usize::from(pg.factor.min(2)) {
+            return None;
+        }
 
-                let first = serving.first()?;
-                let node = map.node(first.replica.node)?;
-                let failing =
-                    serving.iter().filter(|member| self.topology.failed_recently(member.replica.node)).count();
+        let first = serving.first()?.replica;
+        let node = map.node(first.node)?;
+        let failing = serving.iter().filter(|member| self.topology.failed_recently(member.replica.node)).count();
 
-                // Penalties, worst first: a full disk (the upload fails), an unresponsive first member (a timeout), a
-                // missing replica (less redundancy), another unresponsive member (a delay).
-                let closed = usize::from(map.closed_member(pg).is_some());
-                let missing = usize::from(factor) - serving.len().min(usize::from(factor));
-                let first_up = if self.topology.appears_up(node) { 0 } else { 100 };
-                let rank = closed * 1000 + first_up + missing * 10 + failing;
-                Some((rank, pg, first.replica, &node.addr))
-            })
-            .collect();
-
-        let best = usable.iter().map(|(rank, ..)| *rank).min()?;
-        let best: Vec<_> = usable.into_iter().filter(|(rank, ..)| *rank == best).collect();
-        let (_, pg, to, addr) = best[(self.parts.dice.roll() % best.len() as u64) as usize];
-        Some((pg.clone(), to, addr.clone()))
+        // Penalties, worst first: a full disk (the upload fails), an unresponsive first member (a timeout), a missing
+        // replica (less redundancy), another unresponsive member (a delay).
+        let full = usize::from(map.closed_member(pg).is_some());
+        let missing = usize::from(pg.factor).saturating_sub(serving.len());
+        let first_up = if self.topology.appears_up(node) { 0 } else { 100 };
+        Some((full * 1000 + first_up + missing * 10 + failing, first))
     }
 }
 
@@ -207,7 +217,7 @@ fn deadline_error(over: Error, last: &Refusal) -> Error {
     }
 }
 
-/// The placement groups that an upload compares, however large the cluster is.
+/// The placement groups that an upload draws by weight. It compares as many others, however large the cluster is.
 const PG_SAMPLE: usize = 32;
 
 /// Minimum delay between attempts while the cluster map is unchanged.
@@ -215,3 +225,24 @@ const STALE_MAP_DELAY: Duration = Duration::from_millis(250);
 
 /// An attempt enforces its own timeout. The outer timeout, a backstop, is longer by this much.
 const TIMEOUT_SLACK: Duration = Duration::from_millis(500);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fake::Fake;
+
+    #[tokio::test]
+    async fn uploads_follow_the_weights_and_fall_back_to_a_closed_group() {
+        let shared = Fake::new(1).client().await.shared;
+        let pgs = [300, 301, 302, 303].map(PgId);
+        shared.topology.set_write_weights(pgs.into_iter().zip([0, 0, 16, 48]).collect());
+        let choose = |avoid: &[PgId]| shared.choose_pg(3, &avoid.iter().copied().collect()).map(|(pg, ..)| pg.id);
+
+        let chosen: Vec<_> = (0..1000).map(|_| choose(&[])).collect();
+        let counts = pgs.map(|pg| chosen.iter().filter(|id| **id == Some(pg)).count());
+        assert!(matches!(counts, [0, 0, 200..300, 700..800]), "{counts:?}");
+
+        assert_eq!(choose(&pgs[1..]), Some(pgs[0]));
+        assert_eq!(choose(&pgs), None);
+    }
+}

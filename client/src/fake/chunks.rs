@@ -20,7 +20,8 @@ use super::{Fake, State};
 use crate::findings::{ClockReport, Findings};
 use crate::releases::HeldReleases;
 use crate::servers::{
-    Call, GetChunk, Located, NewVolume, NodeCommand, Piece, PromotionScope, PutChunk, Quota, Recalls, Servers,
+    Call, GetChunk, Located, MapUpdate, NewVolume, NodeCommand, Piece, PromotionScope, PutChunk, Quota, Recalls,
+    Servers,
 };
 use crate::status::NodeReport;
 
@@ -66,12 +67,12 @@ impl Servers for Fake {
         true
     }
 
-    async fn map(&self, _addr: &str, _call: Call, have: u64) -> Result<Option<ClusterMap>, Refusal> {
+    async fn map(&self, _addr: &str, _call: Call, have: u64, _digest: u64) -> Result<MapUpdate, Refusal> {
         let mut state = self.state.lock();
         if state.happens(|faults| faults.lost_requests) {
             return Err(Refusal::Unknown { why: "the request was lost".into() });
         }
-        Ok((state.map.version > have).then(|| state.map.clone()))
+        Ok(MapUpdate { map: (state.map.version > have).then(|| state.map.clone()), weights: None })
     }
 
     async fn client_id(&self, _addr: &str, _call: Call) -> Result<ClientId, Refusal> {

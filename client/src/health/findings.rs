@@ -28,6 +28,10 @@ pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
         let promoted = findings.unfenced_promotions.iter().filter_map(|id| name(*id));
         problems.extend(promoted.map(|volume| Problem::PromotionWaiting { volume }));
 
+        for &(id, files) in &findings.large_volumes {
+            problems.extend(name(id).map(|volume| Problem::VolumeLarge { volume, files }));
+        }
+
         let mirrors = findings.mirrors.iter();
         problems.extend(mirrors.filter_map(|trouble| mirror_problem(name(trouble.volume)?, trouble, state.now_s)));
 

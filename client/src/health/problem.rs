@@ -150,6 +150,10 @@ pub enum Problem {
     ChunksLost { volume: String },
     /// A rollback or a promotion waits for the volume's group or for a lease. Writes may still go to the old contents.
     PromotionWaiting { volume: String },
+    /// The volume nears the number of files that one metadata group serves well.
+    VolumeLarge { volume: String, files: u64 },
+    /// The node's disk hangs, stays slow or has many read errors. If it is evicted, it receives no new chunks.
+    DiskDegraded { node: NodeId, addr: String, cause: String, is_evicted: bool },
 }
 
 impl Problem {
@@ -171,6 +175,12 @@ impl Problem {
             NodeUnreachable { .. } => "check the network between this client and the node",
             NodeFull { .. } | NodeCriticallyFull { .. } => "delete files or snapshots, or add nodes",
             DiskFailed { .. } => "stop the node, check or replace the disk, and start the node again",
+            DiskDegraded { is_evicted: true, .. } => {
+                "check the disk; it returns by itself if it recovers, or else run `weft node drain` and replace it"
+            }
+            DiskDegraded { .. } => {
+                "check the disk; to take it out of use, add a node or mend the others, or run `weft node drain`"
+            }
             NodeTooOld { .. } => "install a newer weft on the node",
             ChunksAwaitingRepair { unrecoverable: 0, .. } => "wait for the repair; if it recurs, replace the disk",
             ChunksAwaitingRepair { .. } => {
@@ -218,6 +228,7 @@ impl Problem {
                  `weft cluster retention` to keep the chunks that only it references"
             }
             VolumeWithoutRecords { .. } => "delete the volume, and restore it from a mirror",
+            VolumeLarge { .. } => "put further data into a new volume: `weft volume create NAME --own-group --at PATH`",
             PromotionWaiting { .. } => {
                 "wait; if it lasts, end the client whose lease `weft session list` shows as recalled"
             }
@@ -260,6 +271,8 @@ impl Problem {
             NodeFull { .. } => ("node_full", Degraded),
             NodeCriticallyFull { .. } => ("node_critically_full", Critical),
             DiskFailed { .. } => ("disk_failed", Degraded),
+            DiskDegraded { is_evicted: true, .. } => ("disk_degraded", Degraded),
+            DiskDegraded { .. } => ("disk_degraded", Warning),
             NodeTooOld { .. } => ("node_too_old", Degraded),
             ChunksAwaitingRepair { unrecoverable: 0, .. } => ("chunks_awaiting_repair", Degraded),
             ChunksAwaitingRepair { .. } => ("chunks_awaiting_repair", Critical),
@@ -289,6 +302,7 @@ impl Problem {
             SurvivorAwaited { .. } => ("survivor_awaited", Critical),
             ReplicasSetAside { .. } => ("replicas_set_aside", Info),
             VolumeWithoutRecords { .. } => ("volume_without_records", Critical),
+            VolumeLarge { .. } => ("volume_large", Warning),
             PromotionWaiting { .. } => ("promotion_waiting", Degraded),
             VotersShareHost { .. } => ("voters_share_host", Degraded),
             ReplicasShareHost { .. } => ("replicas_share_host", Degraded),
@@ -328,6 +342,11 @@ impl fmt::Display for Problem {
             DiskFailed { node, addr, cause } => {
                 write!(f, "node {node} at {addr}: its disk failed")?;
                 cause.iter().try_for_each(|cause| write!(f, ": {cause}"))
+            }
+            DiskDegraded { node, addr, cause, is_evicted } => {
+                let effect =
+                    if *is_evicted { "it gets no new chunks" } else { "it stays in use, as it cannot be spared" };
+                write!(f, "node {node} at {addr}: its disk is degraded: {cause}; {effect}")
             }
             NodeTooOld { node } => write!(f, "node {node} is too old for the cluster's feature level"),
             ChunksAwaitingRepair { node, chunks, unrecoverable } => {
@@ -397,6 +416,9 @@ impl fmt::Display for Problem {
                 write!(f, "node {node} set {replicas} replicas aside after a recovery")
             }
             VolumeWithoutRecords { volume } => write!(f, "volume {volume} has no records: its metadata is lost"),
+            VolumeLarge { volume, files } => {
+                write!(f, "volume {volume} has {files} files, and may outgrow its metadata group")
+            }
             PromotionWaiting { volume } => write!(f, "volume {volume} is still being rolled back or promoted"),
             VotersShareHost { group } => write!(f, "group {group} loses its quorum if one host fails"),
             ReplicasShareHost { pgs } => write!(f, "{pgs} placement groups have all their replicas on one host"),

@@ -102,6 +102,18 @@ fn the_runbook_check_rejects_unknown_messages() {
 }
 
 #[test]
+fn a_degraded_disk_is_reported_once_with_its_effect() {
+    for (status, severity) in [(NodeStatus::Up, Severity::Warning), (NodeStatus::Failed, Severity::Degraded)] {
+        let found = after(|state| {
+            state.map.nodes[1].status = status;
+            state.findings.entry(NodeId(2)).or_default().disk_degraded = Some("it is slow".into());
+        });
+        let found: Vec<_> = found.problems.iter().map(|problem| (problem.kind(), problem.severity())).collect();
+        assert_eq!(found, [("disk_degraded", severity)]);
+    }
+}
+
+#[test]
 fn node_faults_are_reported() {
     let down = after(|state| state.map.nodes[1].status = NodeStatus::Away).problems;
     assert_eq!(down, [Problem::NodeDown { node: NodeId(2), addr: "n2:7400".into() }]);
@@ -300,6 +312,8 @@ fn the_findings_of_nodes_become_problems() {
     assert_eq!(found(Findings { stalled_replicas, ..none() }), (vec!["replica_stalled"], false));
     let volumes_without_records = vec![VolumeId(0), VolumeId(77)];
     assert_eq!(found(Findings { volumes_without_records, ..none() }), (vec!["volume_without_records"], false));
+    let large_volumes = vec![(VolumeId(0), 50_000_000)];
+    assert_eq!(found(Findings { large_volumes, ..none() }), (vec!["volume_large"], true));
     let unfenced_promotions = vec![VolumeId(0)];
     assert_eq!(found(Findings { unfenced_promotions, ..none() }), (vec!["promotion_waiting"], false));
 

@@ -490,7 +490,10 @@ impl site_server::Site for Node {
     async fn map(&self, request: Request<pb::MapRequest>) -> Result<Response<pb::MapReply>, Status> {
         let map = self.0.map();
         let newer = map.version > request.into_inner().have_version;
-        Ok(Response::new(pb::MapReply { map: if newer { codec::encode_sitemap(&map) } else { Bytes::new() } }))
+        Ok(Response::new(pb::MapReply {
+            map: if newer { codec::encode_sitemap(&map) } else { Bytes::new() },
+            weights: None,
+        }))
     }
 
     async fn delete_volume(

@@ -17,19 +17,20 @@ use weft_proto::link::MESSAGE_LIMIT;
 use weft_proto::pb::chunk_server::ChunkServer as Grpc;
 
 use super::admission::{Admission, AdmissionControl};
+use super::anti_entropy;
 use super::catchup::{self, BackfillProgress, CatchUp};
-use super::compare;
+use super::disk_health::{self, DiskHealth};
 use super::fencing::Fence;
 use super::fetch::RateLimiter;
 use super::gather::gather;
 use super::heal::{self, Healer};
 use super::index::ChunkKey;
 use super::low_space::LowSpace;
-use super::orphans;
+use super::orphans::{self, Agenda, Span};
 use super::scrub::{self, ScrubCounters};
 use super::service::{ChunkService, Counters};
-use super::store::{OpenError, Store, StoreSettings};
-use crate::env::NodeEnv;
+use super::store::{NewChunk, OpenError, Store, StoreSettings};
+use crate::env::{Disk, NodeEnv};
 use crate::identity::Identity;
 use crate::map::SharedMap;
 use crate::peers::Peers;
@@ -38,9 +39,13 @@ use crate::settings::ChunkSettings;
 use crate::storage::reader::Reader;
 use crate::trust::KeyStore;
 
+/// How long a shutdown waits to save the progress of the orphan scan, since the disk may hang.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Stores and serves chunks, backfills missed ones, and repairs corrupt ones.
 pub struct ChunkServer {
     pub(super) shared: Arc<Shared>,
+    disk: Arc<dyn Disk>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -61,6 +66,9 @@ pub(crate) struct Shared {
     pub(crate) leaving: Mutex<BTreeSet<PgId>>,
     pub(crate) generations: OnceLock<Arc<Generations>>,
     pub(crate) healer: Healer,
+    pub(super) disk_health: DiskHealth,
+    /// What the orphan scan has yet to check.
+    pub(super) agenda: Mutex<Agenda>,
     pub(crate) reread: ScrubCounters,
     /// Rate limit on all copying from other members.
     pub(crate) pace: RateLimiter,
@@ -68,6 +76,23 @@ pub(crate) struct Shared {
     pub(crate) key_store: OnceLock<Arc<KeyStore>>,
     /// Serves the chunks that have a locator.
     pub(crate) located: OnceLock<Arc<Reader>>,
+}
+
+impl Shared {
+    /// Stores a chunk locally, and tells the orphan scan and the disk probe.
+    pub(super) async fn put(&self, chunk: NewChunk) -> Result<(), Refusal> {
+        let span = Span::onwards(chunk.key);
+        let bytes = chunk.data.len();
+        self.disk_health.request_probe();
+
+        // Before, because a cancelled put may still be stored. After, because a round may have begun meanwhile.
+        self.agenda.lock().add(span);
+        self.store.put(chunk).await?;
+        self.agenda.lock().add(span);
+
+        self.disk_health.note_write(bytes);
+        Ok(())
+    }
 }
 
 /// Scrub, repair and backfill statistics since startup.
@@ -137,6 +162,7 @@ impl ChunkServer {
             ..StoreSettings::default()
         };
         let store = Store::open(env.disk.clone(), &*env.indexes, env.dice.clone(), store).await?;
+        let agenda = orphans::load(&*env.disk, &store).await;
         let shared = Arc::new(Shared {
             replica: identity.replica(),
             fence: Fence::new(map.clone(), identity.replica()),
@@ -151,24 +177,28 @@ impl ChunkServer {
             leaving: Mutex::default(),
             generations: OnceLock::new(),
             healer: Healer::new(),
+            disk_health: DiskHealth::new(Duration::from_millis(settings.slow_disk_ms)),
+            agenda: Mutex::new(agenda),
             reread: ScrubCounters::default(),
             pace: RateLimiter::new(settings.catch_up_mib_s << 20),
             key_store: OnceLock::new(),
             located: OnceLock::new(),
         });
         let seconds = Duration::from_secs;
-        let compare = compare::run(shared.clone(), seconds(settings.compare_s), seconds(settings.missing_s));
+        let compare = anti_entropy::run(shared.clone(), seconds(settings.compare_s), seconds(settings.missing_s));
         let mut tasks = vec![
             tokio::spawn(catchup::run(shared.clone())),
             tokio::spawn(heal::run(shared.clone())),
+            tokio::spawn(scrub::verify_unlisted(shared.clone())),
             tokio::spawn(compare),
-            tokio::spawn(orphans::run(shared.clone(), settings.orphan_scan())),
+            tokio::spawn(orphans::run(shared.clone(), env.disk.clone(), settings.orphan_scan())),
+            tokio::spawn(disk_health::run(shared.clone(), env.disk.clone())),
         ];
         if settings.scrub_mib_s > 0 {
             let pause = seconds(settings.scrub_pause_s);
             tasks.push(tokio::spawn(scrub::run(shared.clone(), env.disk.clone(), settings.scrub_mib_s, pause)));
         }
-        Ok(Arc::new(ChunkServer { shared, tasks: Mutex::new(tasks) }))
+        Ok(Arc::new(ChunkServer { shared, disk: env.disk.clone(), tasks: Mutex::new(tasks) }))
     }
 
     /// Requires capabilities for user requests from now on.
@@ -250,6 +280,15 @@ impl ChunkServer {
         }
     }
 
+    pub(crate) fn disk_health(&self) -> &DiskHealth {
+        &self.shared.disk_health
+    }
+
+    /// Bytes of the disk that chunks may not use.
+    pub(crate) fn reserve_bytes(&self) -> u64 {
+        self.shared.reserve_bytes
+    }
+
     /// Request counters since startup.
     pub fn counters(&self) -> &Counters {
         &self.shared.counters
@@ -304,6 +343,7 @@ impl ChunkServer {
             let _ = task.await;
         }
         self.shared.store.shutdown().await;
+        let _ = tokio::time::timeout(SAVE_TIMEOUT, orphans::save(&self.shared, &*self.disk)).await;
     }
 }
 

@@ -39,7 +39,11 @@ pub(crate) async fn upload(
     what: Upload,
 ) -> Result<u32, Refusal> {
     let groups = healthiest(map, what.factor);
-    let Some((pg, to)) = groups.get((rng.roll() % groups.len().max(1) as u64) as usize).copied() else {
+    let uniform = |random: u64| groups.get((random % groups.len().max(1) as u64) as usize).map(|(pg, _)| *pg);
+    let seed = rng.roll();
+    let chosen = peers.map().write_weights().draw(seed, uniform).next().or_else(|| uniform(seed)).map(|pg| pg.id);
+
+    let Some((pg, to)) = groups.iter().copied().find(|(pg, _)| Some(pg.id) == chosen) else {
         return Err(Refusal::Unknown {
             why: format!("no placement group with replication factor {} is writable", what.factor),
         });
@@ -100,7 +104,7 @@ fn healthiest(map: &ClusterMap, factor: u8) -> Vec<(&Pg, ReplicaId)> {
     let able = open.filter_map(|pg| {
         let serving = || pg.members.iter().filter(|member| member.state == MemberState::Serving);
         let first = serving().next()?.replica;
-        (serving().count() >= min_write_copies(factor)).then(|| (serving().count(), pg, first))
+        (serving().count() >= min_write_copies(factor)).then(|| (serving().count().min(factor.into()), pg, first))
     });
     let able: Vec<_> = able.collect();
     let max_copies = able.iter().map(|(copies, ..)| *copies).max().unwrap_or(0);

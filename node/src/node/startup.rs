@@ -322,6 +322,7 @@ impl Components {
         ));
         node_state.set_trust_admin(trust_admin);
         node_state.set_generations(generations.clone());
+        node_state.volume_warn_files.get_or_init(|| settings.volume_warn_files);
         leader.generations.get_or_init(|| generations.clone());
         leader.peers.get_or_init(|| peers.clone());
 

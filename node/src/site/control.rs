@@ -16,7 +16,7 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
 use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
-use weft_core::site::plan::{self, plan_with_loads};
+use weft_core::site::plan;
 use weft_core::site::{ClusterMap, SiteCommand, Volume, VolumeState};
 
 use super::failure_detector::{Heartbeat, Liveness};
@@ -77,7 +77,8 @@ async fn run_system_pass(leader: &ClusterLeader, group: &Group, node_state: &Nod
         // The cluster's first entry has not been applied yet.
         return Ok(());
     }
-    let mut commands = wanted(leader, &map, group.level()?);
+    let own_groups = group.read_local(|view| weft_core::site::own_groups(view, &map.volumes))?.len();
+    let mut commands = wanted(leader, &map, group.level()?, own_groups);
     if group.is_frozen() {
         commands.retain(|command| !matches!(command, SiteCommand::VolumeReady { .. } | SiteCommand::VolumeGone { .. }));
     } else {
@@ -100,7 +101,7 @@ async fn run_system_pass(leader: &ClusterLeader, group: &Group, node_state: &Nod
 }
 
 /// The commands to propose, given the liveness of the nodes.
-fn wanted(leader: &ClusterLeader, map: &ClusterMap, level: FeatureLevel) -> Vec<SiteCommand> {
+fn wanted(leader: &ClusterLeader, map: &ClusterMap, level: FeatureLevel, own_groups: usize) -> Vec<SiteCommand> {
     let now = Instant::now();
     let liveness: BTreeMap<_, Liveness> = {
         let beats = leader.beats.lock();
@@ -132,12 +133,7 @@ fn wanted(leader: &ClusterLeader, map: &ClusterMap, level: FeatureLevel) -> Vec<
     commands.extend(leader.attached(map, alive.values().map(|beat| (*beat).clone())));
     commands.extend(leader.dropped(map, alive.values().map(|beat| (*beat).clone())));
     commands.extend(leader.new_groups.take_ready());
-    commands.extend(plan_with_loads(
-        level,
-        map,
-        &seen(&liveness, leader.repair_after),
-        &leader.group_loads.of(map, now),
-    ));
+    commands.extend(leader.plan(level, map, &seen(leader, map, &liveness), own_groups));
     leader.reverted.keep_members(map, &mut commands);
     commands
 }
@@ -152,7 +148,8 @@ pub async fn run_groups(groups: Arc<Groups>, node_state: Arc<NodeState>, mut sto
         let has_lease = !node_state.lease_left().is_zero();
         for group in groups.all().into_iter().filter(|group| map.group(group.id()).is_some()) {
             let id = group.id();
-            if let Some(to) = transfers.entry(id).or_default().due(successor(&group, &map, has_lease), began) {
+            let successor = successor(&group, &map, node_state.identity.node, has_lease);
+            if let Some(to) = transfers.entry(id).or_default().due(successor, began) {
                 let result = group.transfer_lead(to).await;
                 tracing::info!(group = %id, %to, ?result, "transferring leadership to the preferred node");
             } else if group.leading() && steps.get(&id).is_none_or(JoinHandle::is_finished) {
@@ -281,7 +278,9 @@ async fn next_pass(began: Instant, stop: &mut watch::Receiver<bool>) -> bool {
 }
 
 /// The planner's input: the liveness of each node.
-fn seen(liveness: &BTreeMap<NodeId, Liveness>, repair_after: Duration) -> plan::Liveness {
+fn seen(leader: &ClusterLeader, map: &ClusterMap, liveness: &BTreeMap<NodeId, Liveness>) -> plan::Liveness {
     let nodes = liveness.iter().map(|(node, liveness)| (*node, liveness.presence())).collect();
-    plan::Liveness { nodes, repair_after_ms: repair_after.as_millis() as u64 }
+    let mut seen = plan::Liveness { nodes, repair_after_ms: leader.repair_after.as_millis() as u64 };
+    leader.degraded_disks.evict(map, &mut seen);
+    seen
 }

@@ -69,11 +69,27 @@ pub(crate) fn volumes_without_records(group: &Group, map: &ClusterMap) -> Vec<Vo
     placed.map(|volume| volume.id).filter(is_missing).collect()
 }
 
+/// The volumes of the groups led here that have at least `limit` inodes.
+pub(super) fn large_volumes(groups: &Groups, map: &ClusterMap, limit: u64) -> Vec<pb::LargeVolume> {
+    let mut large = Vec::new();
+    for group in groups.led() {
+        for volume in map.volumes.iter().filter(|volume| volume.group == group.id() && volume.is_live()) {
+            if let Ok(Some(files)) = group.read_local(|view| machine::volume_inodes(view, volume.id))
+                && files >= limit
+            {
+                large.push(pb::LargeVolume { volume: volume.id.0, files });
+            }
+        }
+    }
+    large
+}
+
 /// Removes what concerns the volumes of other tenants.
 pub(crate) fn confine(findings: &mut pb::NodeFindings, user: &Principal, map: &ClusterMap) {
     let sees = |id: u64| map.volume(VolumeId(id)).is_some_and(|volume| user.sees(volume.tenant));
     findings.volumes_without_records.retain(|id| sees(*id));
     findings.unfenced_promotions.retain(|id| sees(*id));
+    findings.large_volumes.retain(|large| sees(large.volume));
     findings.mirrors.retain(|mirror| sees(mirror.volume));
     findings.fence_trouble.clear();
 
@@ -93,6 +109,8 @@ pub(crate) fn metrics(findings: &pb::NodeFindings, map: &ClusterMap, admin_left_
     let count = |count: usize| count as u64;
 
     gauge("node_reverted", "1 while the node catches up after a start from an older copy", findings.reverted.into());
+    let is_degraded = !findings.disk_degraded.is_empty();
+    gauge("disk_degraded", "1 while the disk hangs, stays slow or has many read errors", is_degraded.into());
     gauge("raft_stalled_voters", "Voters that do not keep up with this leader", count(findings.stalled_replicas.len()));
     gauge("raft_awaited_groups", "Groups that accept-loss finds no replica of", count(findings.awaited_groups.len()));
     let lost = count(findings.volumes_without_records.len());

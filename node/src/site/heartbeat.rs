@@ -69,6 +69,7 @@ pub struct NodeState {
     generations: OnceLock<Arc<Generations>>,
     pub(crate) storage: OnceLock<Arc<Storage>>,
     pub(crate) clock: OnceLock<Arc<SettledClock>>,
+    pub(crate) volume_warn_files: OnceLock<u64>,
 }
 
 impl NodeState {
@@ -99,6 +100,7 @@ impl NodeState {
             generations: OnceLock::new(),
             storage: OnceLock::new(),
             clock: OnceLock::new(),
+            volume_warn_files: OnceLock::new(),
         }
     }
 
@@ -116,8 +118,13 @@ impl NodeState {
 
     fn findings(&self) -> Option<pb::NodeFindings> {
         let mut found = findings::gather(self.groups.as_deref(), self.generations.get()?, &self.map.get());
+        if let (Some(groups), Some(limit @ 1..)) = (&self.groups, self.volume_warn_files.get().copied()) {
+            found.large_volumes = findings::large_volumes(groups, &self.map.get(), limit);
+        }
+
         let storage = self.storage.get()?;
         found.tiers = storage.findings();
+        found.disk_degraded = self.chunk.as_ref().map(|chunk| chunk.disk_health().report().cause).unwrap_or_default();
         found.rival = storage
             .mirrors
             .get()
@@ -481,6 +488,7 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
         rack: node_state.labels.rack.clone(),
         zone: node_state.labels.zone.clone(),
         have_map: map.version,
+        have_weights: Some(node_state.map.write_weights().digest()),
         adopted_map: map.version,
         have_rules: service.key_store.as_ref().map_or(0, |key_store| key_store.rules.get().version),
         have_trust: service.key_store.as_ref().map_or(0, |key_store| key_store.news().version),
@@ -503,18 +511,26 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
     }
     if let Some(chunk) = &node_state.chunk {
         let facts = chunk.heartbeat_facts();
-        request.total_bytes = facts.total_bytes;
-        request.free_bytes = facts.free_bytes;
+        // The planner must not count on the reserve. A size of 0 would mean unknown.
+        let reserve_bytes = chunk.reserve_bytes().min(facts.total_bytes.saturating_sub(1));
+        request.total_bytes = facts.total_bytes - reserve_bytes;
+        request.free_bytes = facts.free_bytes.saturating_sub(reserve_bytes);
         request.chunk_bytes = facts.chunk_bytes;
         request.chunks = facts.chunks;
         request.full = facts.full;
         request.failed = facts.failed.is_some();
+        request.disk = Some(chunk.disk_health().report());
         request.cramped_ms = facts.cramped.map_or(0, |time| (time.as_millis() as u64).max(1));
         request.adopted_map = facts.adopted_map;
         for (pg, epoch) in facts.complete {
             request.complete.push(pg.0);
             request.complete_epochs.push(epoch.0);
         }
+
+        // After `complete`, so that a finished backfill is reported with its full size.
+        let sizes = chunk.store().usage_by_pg().into_iter();
+        let pgs = sizes.map(|(pg, usage)| pb::PgSize { pg: pg.0, bytes: usage.bytes, chunks: usage.chunks }).collect();
+        request.sizes = Some(pb::PgSizes { pgs });
     }
     // Call the local service, which forwards the request to the leader.
     let reply = tokio::time::timeout(HEARTBEAT_TIMEOUT, service.heartbeat(tonic::Request::new(request))).await;
@@ -523,6 +539,10 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
 
     if let Some(clock) = node_state.clock.get().filter(|_| reply.settled_ms > 0) {
         clock.follow(Timestamp::from_millis(reply.settled_ms));
+    }
+
+    if let Some(chunk) = &node_state.chunk {
+        chunk.disk_health().on_heartbeat(&reply);
     }
 
     let generations = &service.generations;
@@ -542,6 +562,9 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
     if let Some(groups) = &node_state.groups {
         super::new_groups::initialise(groups, &reply.new_groups);
         groups.write_gate().on_heartbeat(&reply, sent);
+    }
+    if let Some(weights) = reply.weights {
+        node_state.map.set_write_weights(weights.into());
     }
     // Before the trust update, with which a node that has just started begins to serve users.
     if let Some(key_store) = &service.key_store

@@ -6,6 +6,7 @@
 //! makes no placement decisions itself.
 
 pub mod control;
+mod degraded_disks;
 pub mod failure_detector;
 pub(crate) mod findings;
 mod group_loads;
@@ -13,6 +14,7 @@ pub mod heartbeat;
 pub mod lead;
 mod new_groups;
 mod numbers;
+mod planner;
 mod preferred_leader;
 pub(crate) mod promotion;
 pub(crate) mod query;
@@ -42,7 +44,9 @@ pub use crate::{map, peers};
 pub(crate) fn refresh(group: &Group, map: &SharedMap) -> Result<(), Refusal> {
     let failed = |error: weft_core::view::ViewError| Refusal::DiskFailed { why: error.to_string() };
     let view = group.local_view()?;
-    let newest = weft_core::site::map(&*view).map_err(failed)?;
-    map.offer(newest);
+    // Every heartbeat comes here, and building the map reads all its records.
+    if weft_core::site::map_version(&*view).map_err(failed)? > map.get().version {
+        map.offer(weft_core::site::map(&*view).map_err(failed)?);
+    }
     Ok(())
 }

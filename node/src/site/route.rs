@@ -171,7 +171,8 @@ impl Route {
     /// the leader, but without this one the leader can be neither found nor authorised.
     async fn learn_map(&self, addr: &str, time: Duration) {
         let own = self.map.get();
-        let question = MapRequest { envelope: Some(Envelope::default().to_wire()), have_version: own.version };
+        let question =
+            MapRequest { envelope: Some(Envelope::default().to_wire()), have_version: own.version, have_weights: None };
         let reply =
             self.ask_one(addr, time, &question, &|to, request| Box::pin(async move { client(to).map(request).await }));
         match reply.await.map(|reply| codec::decode_sitemap(&reply.map)) {

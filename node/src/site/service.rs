@@ -228,12 +228,13 @@ impl pb::cluster_server::Cluster for SiteService {
 impl Site for SiteService {
     async fn map(&self, request: Request<pb::MapRequest>) -> Result<Response<pb::MapReply>, Status> {
         let have = request.get_ref().have_version;
+        let weights = self.map.other_weights(request.get_ref().have_weights);
         if have > 0 && self.map.get().version <= have {
             // Most polls end here, before the map is copied for a tenant.
             parse_envelope(request.into_inner().envelope).map_err(|refusal| status::to_status(&refusal))?;
-            return Ok(Response::new(pb::MapReply::default()));
+            return Ok(Response::new(pb::MapReply { weights, ..Default::default() }));
         }
-        Ok(Response::new(pb::MapReply { map: newer(&*self.visible_map(request)?, have) }))
+        Ok(Response::new(pb::MapReply { map: newer(&*self.visible_map(request)?, have), weights }))
     }
 
     async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinReply>, Status> {
@@ -428,7 +429,9 @@ fn heartbeat<'a>(
         // Before the planner sees the node alive. A reverted node may learn that it is one only from this reply.
         let seen = leader.generations.get().map_or(0, |generations| generations.seen(from));
         leader.known(from)?;
+        leader.planner.report(from, request.sizes);
         leader.reverted.note(from, request.reverted || (1..seen).contains(&request.generation));
+        leader.degraded_disks.note(from.node, request.disk, tokio::time::Instant::now());
 
         let granted = leader.heartbeat(group, from, beat).await?;
         let lease_ms = u32::try_from(granted.lease.as_millis()).unwrap_or(u32::MAX);
@@ -464,9 +467,11 @@ fn heartbeat<'a>(
             new_groups,
             users,
             keeps_users: true,
+            weights: leader.map.other_weights(request.have_weights),
             settled_ms: group.counted_now().millis(),
             ..Default::default()
         };
+        leader.degraded_disks.answer(from.node, &mut reply, tokio::time::Instant::now());
         group.read_local(|view| leader.standby_check.on_heartbeat(view, &mut reply))?;
 
         if let Some(generations) = leader.generations.get() {
@@ -492,7 +497,15 @@ fn create_volume<'a>(
         let command = if request.from_volume == 0 {
             let replication = u8::try_from(request.replication).unwrap_or(u8::MAX);
             let tenant = tenant::of_new(envelope.cred.tenant, TenantId(request.tenant))?;
-            SiteCommand::CreateVolume { name, replication, token, tenant }
+            if request.own_group {
+                group.level()?.require(FeatureLevel::REFERENCES)?;
+                leader.provide_empty_group(group, &name).await?;
+                SiteCommand::CreateVolumeInOwnGroup { name, replication, token, tenant }
+            } else {
+                SiteCommand::CreateVolume { name, replication, token, tenant }
+            }
+        } else if request.own_group {
+            return Err(Refusal::Invalid { why: "a clone stays in the metadata group of its origin".into() });
         } else {
             let from = Origin { volume: VolumeId(request.from_volume), epoch: Epoch(request.from_epoch) };
             ruled(leader, group, &envelope, from.volume)?;

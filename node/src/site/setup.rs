@@ -320,7 +320,7 @@ async fn join_as(
     }
     // Save the cluster map, in case this peer is gone at the first start. Without it the node relies on its configured
     // peers.
-    let question = pb::MapRequest { envelope: Some(envelope), have_version: 0 };
+    let question = pb::MapRequest { envelope: Some(envelope), have_version: 0, have_weights: None };
     let channel = match KeyStore::open(env.disk.clone(), env.clock.clone()).await {
         Ok(None) => channel,
         Ok(Some(key_store)) => {

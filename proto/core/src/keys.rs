@@ -193,6 +193,11 @@ pub(crate) fn site_number_skip() -> Bytes {
     Key::of(SITE).u8(11).done()
 }
 
+/// A space that has its metadata group to itself.
+pub(crate) fn site_own_group(space: SpaceId) -> Bytes {
+    Key::of(SITE).u8(19).u64(space.0).done()
+}
+
 /// The cluster's trust record.
 pub(crate) fn site_trust() -> Bytes {
     Key::of(SITE).u8(80).done()

@@ -299,7 +299,7 @@ impl SiteCommand {
             }
             SiteCommand::Govern { change: Change::MergeProtections { .. }, .. } => FeatureLevel::REFERENCES,
             SiteCommand::Trash(_) => FeatureLevel::BACKUP,
-            SiteCommand::Promotion(_) => FeatureLevel::REFERENCES,
+            SiteCommand::Promotion(_) | SiteCommand::CreateVolumeInOwnGroup { .. } => FeatureLevel::REFERENCES,
             SiteCommand::AdvanceIds { .. }
             | SiteCommand::SkipLostChanges
             | SiteCommand::SkipNumbers { .. }

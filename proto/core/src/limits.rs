@@ -92,13 +92,13 @@ pub const MAX_TIME_AHEAD_S: u64 = 5;
 pub const MAX_REPLICATION: u8 = 3;
 /// Minimum placement groups per replication factor.
 pub const PGS_PER_FACTOR: u32 = 16;
-/// Placement groups per chunk server and replication factor, if that gives more than [`PGS_PER_FACTOR`].
+/// Open placement groups per chunk server and replication factor, if that gives more than [`PGS_PER_FACTOR`].
 pub const PGS_PER_SERVER: u32 = 4;
 /// Maximum concurrent backfills that the planner assigns to one chunk server. Further moves wait.
 pub const MOVES_PER_NODE: usize = 4;
-/// Maximum concurrent backfills of new members in the whole cluster. Further moves wait.
+/// Not enforced: moves are limited only for each server, by [`MOVES_PER_NODE`].
 pub const MOVES_PER_SITE: usize = 16;
-/// Maximum placement groups that move concurrently only for rebalancing.
+/// Maximum placement groups that move concurrently to one chunk server only for rebalancing.
 pub const MAX_REBALANCE_MOVES: usize = 4;
 /// Maximum voters in a metadata group. Further metadata nodes hold no replica of it.
 pub const MAX_VOTERS: usize = 5;

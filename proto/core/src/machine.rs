@@ -494,6 +494,14 @@ pub fn knows_volume(view: &dyn View, volume: VolumeId) -> Result<bool, ViewError
     Ok(view.get(&keys::head(volume))?.is_some() || view.get(&keys::dropped(volume))?.is_some())
 }
 
+/// The number of a volume's inodes, if this group has its records.
+///
+/// # Errors
+/// The store failed.
+pub fn volume_inodes(view: &dyn View, volume: VolumeId) -> Result<Option<u64>, ViewError> {
+    Ok(records::get::<Head>(view, &keys::head(volume))?.map(|head| head.inodes))
+}
+
 /// The attributes of a volume's root directory. The inner error is [`Refusal::NoVolume`].
 ///
 /// # Errors

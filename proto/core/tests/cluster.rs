@@ -640,3 +640,33 @@ fn dependents_and_holds_last_as_long_as_any_volume_of_their_space() {
     assert!(releases::dependents(&system.records, &system.map(), (clone.slot, Ino(9))).unwrap().is_empty());
     assert_eq!(holds::pin_holder(&system.records, space, pin).unwrap(), None);
 }
+
+#[test]
+fn an_own_group_takes_no_other_volume_until_its_space_is_gone() {
+    let mut system = System::new();
+    let create = |name: &str| SiteCommand::CreateVolumeInOwnGroup {
+        name: name.into(),
+        replication: 1,
+        token: 1,
+        tenant: TenantId(0),
+    };
+    let Ok(SiteOutcome::Volume(big)) = system.ask(create("big")) else { panic!("group 2 is empty") };
+    assert_eq!(system.ask(create("big")), Ok(SiteOutcome::Volume(big.clone())));
+    assert!(matches!(system.ask(create("second")), Err(Refusal::Busy { .. })));
+    assert_eq!(system.map().volumes.len(), 2);
+
+    system.ask(SiteCommand::VolumeReady { volume: big.id }).unwrap();
+    let from = weft_core::namespace::clone::Origin { volume: big.id, epoch: weft_core::ids::Epoch(1) };
+    let cloned = system.ask(SiteCommand::CloneVolume { name: "clone".into(), from, token: 2 });
+    let Ok(SiteOutcome::Volume(clone)) = cloned else { panic!("{cloned:?}") };
+    system.ask(SiteCommand::VolumeReady { volume: clone.id }).unwrap();
+
+    for volume in [big.id, clone.id] {
+        for nth in 0..3 {
+            assert_ne!(system.volume(&format!("v{volume}-{nth}"), 3).unwrap().group, big.group);
+        }
+        system.ask(SiteCommand::DeleteVolume { volume }).unwrap();
+        system.ask(SiteCommand::VolumeGone { volume }).unwrap();
+    }
+    assert_eq!(system.volume("later", 3).unwrap().group, big.group);
+}

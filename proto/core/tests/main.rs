@@ -1,5 +1,6 @@
 //! Tests of the state machines and the planner, through their public interfaces.
 
+mod balance;
 mod cluster;
 mod machine;
 mod model;

@@ -91,7 +91,7 @@ impl Cluster {
     }
 }
 
-fn apply(map: &mut ClusterMap, command: SiteCommand) {
+pub(crate) fn apply(map: &mut ClusterMap, command: SiteCommand) {
     match command {
         SiteCommand::AddGroup { existing, replicas } => map.groups.push(Group { id: GroupId(existing), replicas }),
         SiteCommand::SetGroup { group, replicas } => map.groups[group.0 as usize].replicas = replicas,

@@ -69,7 +69,7 @@ fn messages_of_another_version_or_size_are_refused() {
         let channel = weft_proto::link::channel(std::sync::Arc::new(weft_proto::link::Tcp), &addr).expect("a channel");
         let mut site = pb::site_client::SiteClient::new(channel.clone());
         let envelope = pb::Envelope { protocol: 999, ..Default::default() };
-        let refused = site.map(pb::MapRequest { envelope: Some(envelope), have_version: 0 }).await;
+        let refused = site.map(pb::MapRequest { envelope: Some(envelope), have_version: 0, have_weights: None }).await;
         let refused = refused.expect_err("a protocol version from the future");
         assert!(refused.message().contains("protocol version 999"), "{refused:?}");
 

@@ -67,6 +67,9 @@ world-writable, like /tmp.")]
         /// Check every request on the servers, as `weft volume guard` does
         #[arg(long)]
         guarded: bool,
+        /// Give the volume a metadata group that takes no other volumes, if it will be very large or very busy
+        #[arg(long)]
+        own_group: bool,
     },
     /// Make the servers check every request to a volume and its clones, for good
     ///

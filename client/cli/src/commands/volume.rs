@@ -66,9 +66,9 @@ impl From<&site::Volume> for VolumeJson {
 /// Runs a `weft volume` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, command: VolumeCommand, json: bool) -> Result<(), Failure> {
     match command {
-        VolumeCommand::Create { name, replication, at, no_junction, tenant, guarded } => {
+        VolumeCommand::Create { name, replication, at, no_junction, tenant, guarded, own_group } => {
             let at = junction(&name, at, no_junction)?;
-            create(to, &name, &tenant, replication, at, guarded, json).await
+            create(to, &name, &tenant, Creation { replication, at, guarded, own_group }, json).await
         }
         VolumeCommand::Replication { name, args } => replication::run(to, Some(&name), args, json).await,
         VolumeCommand::Tier(args) => super::tier::set_rule(to, args, json).await,
@@ -117,15 +117,16 @@ pub(crate) fn default_junction(name: &str) -> Result<ClusterPath, Failure> {
     ClusterPath::parse(format!("/{name}").into()).map_err(Failure::usage)
 }
 
-async fn create(
-    to: &ConnectArgs,
-    name: &str,
-    tenant: &str,
+/// The options of `weft volume create`.
+struct Creation {
     replication: Option<u8>,
     at: Option<ClusterPath>,
     guarded: bool,
-    json: bool,
-) -> Result<(), Failure> {
+    own_group: bool,
+}
+
+async fn create(to: &ConnectArgs, name: &str, tenant: &str, options: Creation, json: bool) -> Result<(), Failure> {
+    let Creation { replication, at, guarded, own_group } = options;
     let client = connect(to).await?;
     let doing = format!("create volume {name}");
     let replication = match replication {
@@ -134,7 +135,11 @@ async fn create(
     };
     let tenant = tenants::number(&client, tenant).await.doing(&doing)?;
 
-    let made = client.create_tenant_volume(tenant, name, replication, at.as_ref().map(ClusterPath::as_bytes)).await;
+    let path = at.as_ref().map(ClusterPath::as_bytes);
+    let made = match own_group {
+        true => client.create_volume_in_own_group(tenant, name, replication, path).await,
+        false => client.create_tenant_volume(tenant, name, replication, path).await,
+    };
     let volume = with_junction_hint(made, name, &doing)?;
     if guarded {
         volume.guard().await.doing(format!("volume {name} was created, but is not guarded"))?;

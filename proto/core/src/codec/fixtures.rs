@@ -41,6 +41,7 @@ use crate::ids::*;
 use crate::image::handover::{Claim, Handover, Lineage, Marks, Role, Stance, Takeover};
 use crate::image::import::{Import, Phase, Supplier};
 use crate::image::intake::{ImageStep, Intake, Stage};
+use crate::image::patch::{MarkedView, Patch};
 use crate::image::{Description, ImageAsk, ImageReply, Layout, Page as ImagePage, Part as ImagePart};
 use crate::keys;
 use crate::machine::ReferencedChunk;
@@ -156,6 +157,7 @@ fn formats() -> Vec<Format> {
         FailedAttempt
         GovernAnswer GovernAsk Grant Group Guard Head HeldLeases Hello Holder ImageAsk ImagePage ImagePart ImageReply
         ImageStep Import Inode Inspection Intake Invitation KeptPath KeyCommand KeyTerms Kind Labels Layout LazyMirror
+        MarkedView Patch
         LazyStatus Lease LeaseInvalidation Located Location Locator LocatorStep Lock LockKind LockSet Locks MemberState
         Membership MirrorDestination MirrorFailure MirrorOp MirrorPolicy MirrorRequest MirrorResponse MirrorState
         MirrorStep Move Name Nameless NewGroup Node NodeJoin NodeStatus NumberSkip Offer Offered Op OptionalFields
@@ -219,7 +221,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         name_backfill() directory_name(volume, ino, epoch, Ino(7), &name)
         junction_name(SlotId(7), volume, epoch, ino, &name)
         site_purged_slot(space, SlotId(7)) site_pin_holder(space, 7, 8) site_mirror_dependents(space, 7, SpaceId(8))
-        site_received_protections(SlotId(7))
+        site_received_protections(SlotId(7)) site_own_group(space)
         standby_mark(7) site_lineage() site_handover() site_former_name(SiteId(7)) site_fenced(SiteId(7))
     };
     for (name, key) in &all {

@@ -41,6 +41,7 @@ code_enum!(SiteCommand {
     190 => Trash(command),
     200 => Peer(command),
     210 => Storage(command),
+    240 => CreateVolumeInOwnGroup { name, replication, token, tenant },
 });
 code_enum!(PromotionCommand {
     1 => BeginRollback { name, from, token },

@@ -337,6 +337,7 @@ pub fn is_write(command: &Command) -> bool {
 fn changes_cluster_state(command: &SiteCommand) -> bool {
     match command {
         SiteCommand::CreateVolume { .. }
+        | SiteCommand::CreateVolumeInOwnGroup { .. }
         | SiteCommand::CloneVolume { .. }
         | SiteCommand::PromoteVolume { .. }
         | SiteCommand::Promotion(_)

@@ -53,6 +53,8 @@ fn site_class(table: u8) -> Option<Class> {
         1 | 4 | 10 | 11 | 13..=16 => Some(Class::Cluster),
         // The sites that were fenced.
         18 => Some(Class::Cluster),
+        // The spaces that have a group to themselves.
+        19 => Some(Class::Cluster),
         // The revocation list, users, access keys with their terms, and accounts.
         80 | 81 | 83..=85 => Some(Class::Cluster),
         // Governance: rules, requests, the audit trail, the catalog, releases, proposals and erasures.

@@ -3,6 +3,7 @@
 use super::clone;
 use super::identities;
 use super::loss;
+use super::own_groups;
 use super::peers;
 use super::records::{self, SiteHead};
 use super::removal;
@@ -52,6 +53,13 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &SiteCommand
         SiteCommand::SetPgs { pgs } => set_pgs(out, &mut next, pgs)?,
         SiteCommand::CreateVolume { name, replication, token, tenant } => {
             create_volume(out, &mut next, now, name, *replication, *token, *tenant)?
+        }
+        SiteCommand::CreateVolumeInOwnGroup { name, replication, token, tenant } => {
+            let created = create_volume(out, &mut next, now, name, *replication, *token, *tenant)?;
+            if let SiteOutcome::Volume(volume) = &created {
+                own_groups::claim(out, volume)?;
+            }
+            created
         }
         SiteCommand::CloneVolume { name, from, token } => clone::clone(out, &mut next, now, name, *from, *token)?,
         SiteCommand::PromoteVolume { volume, name } => {
@@ -287,14 +295,7 @@ pub(crate) fn create_volume(
     if let Some(known) = volume_of_name(out, name, token)? {
         return Ok(SiteOutcome::Volume(known));
     }
-    let loads = super::ClusterMap { volumes: records::volumes(out)?, ..Default::default() }.volumes_per_group();
-    let load = |group: GroupId| loads.get(&group).copied().unwrap_or(0);
-    let group = records::groups(out)?
-        .into_iter()
-        .map(|group| group.id)
-        .filter(|group| *group != GroupId::SYSTEM)
-        .min_by_key(|group| (load(*group), *group))
-        .ok_or_else(|| Refusal::NotServed { what: "volumes: the cluster has no metadata group for them".into() })?;
+    let group = own_groups::emptiest(out)?;
     let space = SpaceId(head.next_space);
     let name = name.to_owned();
     let like = Volume { name, space, group, replication, tenant, created: now, token, ..Volume::default() };
@@ -402,6 +403,7 @@ fn volume_gone(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Resu
         super::promotion::forget(out, id)?;
         out.remove(keys::site_volume(id));
         crate::storage::forget(out, &volume)?;
+        own_groups::release(out, volume.space)?;
         head.version += 1;
     }
     Ok(SiteOutcome::Done)

@@ -12,6 +12,7 @@ pub mod key_terms;
 mod loss;
 pub mod lost_chunks;
 pub mod numbers;
+mod own_groups;
 pub mod peers;
 pub mod plan;
 pub mod promotion;
@@ -28,6 +29,7 @@ pub(crate) use self::apply::create_volume;
 pub(crate) use apply::apply;
 pub use groups::{NewGroup, new_groups};
 pub use index::MapIndex;
+pub use own_groups::own_groups;
 pub use records::{map, map_version};
 pub use volume_state::VolumeState;
 
@@ -207,6 +209,18 @@ pub enum SiteCommand {
     Trash(trash::TrashCommand),
     /// Changes the [directory](crate::storage::Directory) of tiers and lazy mirrors.
     Storage(Box<crate::storage::StorageCommand>),
+    /// Like [`SiteCommand::CreateVolume`], in an empty metadata group that then takes no other volume. Returns `Volume`,
+    /// or `Busy` if no group is empty.
+    CreateVolumeInOwnGroup {
+        /// The name, unique in the cluster.
+        name: String,
+        /// The replication factor, 1 to 3.
+        replication: u8,
+        /// A random idempotency token.
+        token: u64,
+        /// The owning tenant.
+        tenant: TenantId,
+    },
 }
 
 /// The result of a [`SiteCommand`].

@@ -1,5 +1,8 @@
-//! The cluster map as protobuf messages. Weft's own processes use the internal encoding, so there is no parser.
+//! The cluster map and its write weights as protobuf messages. Weft's own processes use the map's internal encoding, so
+//! it has no parser.
 
+use weft_core::ids::PgId;
+use weft_core::site::plan::WriteWeights;
 use weft_core::site::{ClusterMap, MemberState, Node, NodeStatus, Pg, Volume};
 
 use crate::pb;
@@ -54,6 +57,19 @@ fn volume(volume: &Volume) -> pb::VolumeInfo {
         tenant: volume.tenant.0,
         ready: volume.ready,
         deleting: volume.deleting,
+    }
+}
+
+impl From<&WriteWeights> for pb::WriteWeights {
+    fn from(weights: &WriteWeights) -> pb::WriteWeights {
+        let pgs = weights.iter().map(|(pg, _)| pg.0).collect();
+        pb::WriteWeights { pgs, weights: weights.iter().map(|(_, weight)| weight).collect() }
+    }
+}
+
+impl From<pb::WriteWeights> for WriteWeights {
+    fn from(wire: pb::WriteWeights) -> WriteWeights {
+        wire.pgs.into_iter().map(PgId).zip(wire.weights).collect()
     }
 }
 

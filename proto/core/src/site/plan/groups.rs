@@ -101,8 +101,8 @@ pub(super) fn plan(round: &Round<'_>) -> Vec<SiteCommand> {
 }
 
 /// Adds groups until every metadata node has the same number to lead. They are added ahead of the volumes, because a
-/// volume stays in the group that it was created in.
-pub(super) fn add(round: &Round<'_>) -> Vec<SiteCommand> {
+/// volume stays in the group that it was created in. `extra` groups come on top of those.
+pub(super) fn add(round: &Round<'_>, extra: usize) -> Vec<SiteCommand> {
     let groups = &round.map.groups;
     let able: Vec<&Node> = round.nodes.iter().filter(|node| node.meta && takes_replicas(round, node)).collect();
     let wanted = wanted(&round.nodes);
@@ -114,7 +114,7 @@ pub(super) fn add(round: &Round<'_>) -> Vec<SiteCommand> {
     let mut held = count_by_node(groups.iter().flat_map(|group| &group.replicas));
     let mut led = count_by_node(groups.iter().skip(1).filter_map(|group| group.replicas.first()));
     // The list of groups includes the system group.
-    let missing = groups.len()..=(per_node * able.len()).min(MAX_GROUPS);
+    let missing = groups.len()..=(per_node * able.len() + extra).min(MAX_GROUPS);
     let add = |existing: usize| {
         let leader = able.iter().min_by_key(|node| (led.get(&node.id), held.get(&node.id), node.id))?;
         *led.entry(leader.id).or_default() += 1;

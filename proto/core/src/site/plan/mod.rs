@@ -7,24 +7,33 @@
 //! is a member whose disk accepts no chunks, which is marked as soon as the rest can acknowledge writes without it.
 //!
 //! `groups` adds metadata groups and places their replicas, and `leaders` chooses their leaders. For chunks, `members`
-//! advances the states of existing members, `repair` adds missing ones, and `rebalance` evens out load; `choice` has
-//! their selection rules. `drain` reports the progress of a node's drain.
+//! advances the states of existing members, `repair` adds missing ones, `rebalance` and `utilisation` even out load, and
+//! `growth` adds groups. `choice` has their selection rules, and `sizes` and `loads` their measures. `weights` steers
+//! writers, and `drain` reports the progress of a node's drain.
 
 mod choice;
 pub mod drain;
 mod groups;
+mod growth;
 mod leaders;
+mod loads;
 mod members;
 mod rebalance;
 mod repair;
+mod sizes;
+mod utilisation;
+mod weights;
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 
-use self::choice::Loads;
+use self::loads::Loads;
 pub(super) use self::members::is_complete;
+use self::sizes::Measure;
+pub use self::sizes::{PgSize, PgSizes};
+pub use self::weights::WriteWeights;
 use super::{ClusterMap, MemberState, Node, NodeStatus, Pg, PgMember, SiteCommand, min_write_copies};
 pub use crate::deprecated::site_plan::*;
 use crate::ids::{GroupId, NodeId, PgEpoch, PgId, ReplicaId};
@@ -81,6 +90,20 @@ pub struct Report {
     pub free_bytes: u64,
 }
 
+/// What the leader knows beside the map and the nodes' liveness.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Observed {
+    /// The requests per second of the metadata groups.
+    pub loads: BTreeMap<GroupId, u64>,
+    /// The sizes of the placement groups. With `None`, all count as empty.
+    pub sizes: Option<PgSizes>,
+    /// Whether this round leaves out the search for moves that even out bytes, which is not urgent.
+    pub skips_byte_search: bool,
+    /// The number of metadata groups that a volume [has to itself](super::own_groups()).
+    pub own_groups: usize,
+}
+
 /// The commands to propose, in order.
 pub fn plan(map: &ClusterMap, liveness: &Liveness) -> Vec<SiteCommand> {
     plan_at(FeatureLevel::BASE, map, liveness)
@@ -97,6 +120,21 @@ pub fn plan_with_loads(
     map: &ClusterMap,
     liveness: &Liveness,
     loads: &BTreeMap<GroupId, u64>,
+) -> Vec<SiteCommand> {
+    plan_observed(level, map, liveness, &Observed { loads: loads.clone(), ..Observed::default() })
+}
+
+/// The command that adds one metadata group, if enough nodes can host it.
+pub fn add_group(map: &ClusterMap, liveness: &Liveness) -> Option<SiteCommand> {
+    groups::add(&Round { map, nodes: map.nodes.clone(), liveness }, map.groups.len()).into_iter().next()
+}
+
+/// [`plan_with_loads`], which also balances bytes and replaces the placement groups that have grown large.
+pub fn plan_observed(
+    level: FeatureLevel,
+    map: &ClusterMap,
+    liveness: &Liveness,
+    observed: &Observed,
 ) -> Vec<SiteCommand> {
     let with_space = map.nodes.iter().filter(|node| node.chunk && !node.draining && has_space(node, liveness)).count();
     let spare = with_space >= min_write_copies(MAX_REPLICATION);
@@ -116,33 +154,31 @@ pub fn plan_with_loads(
     let mut of_groups = groups::plan(&round);
     if level >= FeatureLevel::SCALE {
         if of_groups.is_empty() {
-            of_groups = leaders::plan(&round, loads);
+            of_groups = leaders::plan(&round, &observed.loads);
         }
-        of_groups.extend(groups::add(&round));
+        of_groups.extend(groups::add(&round, observed.own_groups));
     }
     commands.extend(of_groups);
-    commands.extend(placement(&round).chunks(MAX_PGS_PER_COMMAND).map(|pgs| SiteCommand::SetPgs { pgs: pgs.to_vec() }));
+
+    let changed = placement(&round, observed);
+    commands.extend(changed.chunks(MAX_PGS_PER_COMMAND).map(|pgs| SiteCommand::SetPgs { pgs: pgs.to_vec() }));
     commands
 }
 
 /// The placement groups that change, each with its next epoch.
-fn placement(round: &Round<'_>) -> Vec<Pg> {
+fn placement(round: &Round<'_>, observed: &Observed) -> Vec<Pg> {
     let mut pgs = round.map.pgs.clone();
-    let mut loads = Loads::new(round, &pgs);
-    // Groups without a serving member may keep surplus members indefinitely. Subtract those from the loads first.
-    // Otherwise a server would look heavily loaded when choosing a member to remove and lightly loaded when choosing
-    // one to add, and the same move would be made and undone forever.
-    let served = |pg: &Pg| {
-        pg.members.iter().any(|member| member.state == MemberState::Serving && !round.is_silent(member.replica))
-    };
-    let (waiting, others): (Vec<usize>, Vec<usize>) = (0..pgs.len()).partition(|at| !served(&pgs[*at]));
-    for at in waiting.into_iter().chain(others) {
-        let kept = loads.choose(round, &pgs[at]);
-        members::step(round, &mut pgs[at], &kept);
+    let mut loads = Loads::new(round, Measure::new(round, observed.sizes.as_ref()));
+    for pg in &mut pgs {
+        let kept = choice::choose(round, pg);
+        members::step(round, pg, &kept);
+        loads.count(round, pg, &kept);
     }
+
     repair::add_members(round, &mut pgs, &mut loads);
-    rebalance::start_moves(round, &mut pgs, &mut loads);
-    let made = rebalance::new_pgs(round, &pgs, &mut loads);
+    rebalance::start_moves(round, &mut pgs, &mut loads, observed);
+    let made = growth::new_pgs(round, &pgs, &mut loads);
+
     let changed = pgs.into_iter().zip(&round.map.pgs).filter(|(now, was)| now.members != was.members);
     changed.map(|(now, was)| Pg { epoch: PgEpoch(was.epoch.0 + 1), ..now }).chain(made).collect()
 }
@@ -268,6 +304,16 @@ impl Round<'_> {
 
     fn servers(&self) -> impl Iterator<Item = &Node> {
         self.nodes.iter().filter(|node| self.is_eligible(node))
+    }
+
+    /// The members that a backfill can copy from.
+    fn sources(&self, pg: &Pg) -> impl Iterator<Item = NodeId> {
+        let serving = pg.members.iter().filter(|member| member.state == MemberState::Serving);
+        serving.filter(|member| !self.is_silent(member.replica)).map(|member| member.replica.node)
+    }
+
+    fn is_served(&self, pg: &Pg) -> bool {
+        self.sources(pg).next().is_some()
     }
 
     /// Whether a member has ever served its placement group.

@@ -1,6 +1,6 @@
 use super::*;
 use crate::ids::{GroupId, Incarnation};
-use crate::limits::{MAX_REBALANCE_MOVES, MOVES_PER_SITE, PGS_PER_FACTOR};
+use crate::limits::{MAX_REBALANCE_MOVES, PGS_PER_FACTOR};
 use crate::refusal::Refusal;
 use crate::site::{Group, MemberState, PgHistory};
 
@@ -336,7 +336,7 @@ fn backfills_stalled_on_a_full_disk_do_not_block_others() {
     let waiting = |id| pg(id, vec![member(1, MemberState::Serving), member(2, MemberState::Behind)]);
     let short = pg(1000, vec![member(1, MemberState::Serving)]);
     let mut map = site(3);
-    map.pgs = (1..=MOVES_PER_SITE as u32).map(waiting).chain([short]).collect();
+    map.pgs = (1..=PGS_PER_FACTOR).map(waiting).chain([short]).collect();
     let full = Presence::Alive(Report { full: true, cramped_ms: 1, ..Report::default() });
     let commands = plan(&map, &seen(&[(1, alive()), (2, full), (3, alive())]));
     apply_commands(&mut map, commands);
@@ -525,6 +525,23 @@ fn a_lost_copy_is_rebuilt_on_a_node_with_free_space() {
     assert_eq!(taken_by(free(50), free(50)), [3], "node 3 is less loaded");
     assert_eq!(taken_by(free(5), free(50)), [4], "the disk of node 3 is nearly full");
     assert_eq!(taken_by(free(5), silent(10)), [3], "a nearly full node is better than none");
+}
+
+#[test]
+fn a_repair_onto_a_shared_host_goes_on_under_a_new_leader() {
+    let mut map = site(4);
+    map.nodes.iter_mut().zip("abca".chars()).for_each(|(node, host)| node.labels.host = host.into());
+    converge(&mut map, &all_alive(4));
+    map.pgs.retain(|pg| pg.factor == 3);
+    let backfills = |map: &mut ClusterMap, third| {
+        let commands = plan(map, &seen(&[(1, alive()), (2, alive()), (3, third), (4, alive())]));
+        apply_commands(map, commands);
+        [1, 4].iter().flat_map(|id| states(map, 3, *id)).filter(|state| *state == MemberState::Behind).count()
+    };
+
+    for third in [silent(1000), Presence::Unsure, silent(1)] {
+        assert_eq!(backfills(&mut map, third), 8);
+    }
 }
 
 #[test]
