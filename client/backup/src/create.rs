@@ -12,10 +12,11 @@ use weft_core::time::Timestamp;
 use weft_proto::image::{Export, ImageCalls, batches};
 
 use crate::error::{Error, Result, damage};
-use crate::format::{BACKUPS, Manifest, PAGES, Page, PartPages};
-use crate::history::{History, Survey};
-use crate::index::Index;
+use crate::format::{BACKUPS, Manifest, Page, PartPages};
+use crate::history::Survey;
+use crate::inventory::Stock;
 use crate::lock::{Lock, Sharing};
+use crate::merged::IndexedPack;
 use crate::pack::{Sealed, label};
 use crate::pages::{Cutter, Draft, size_of};
 use crate::repository::{Backup, Repository, new_id};
@@ -67,33 +68,44 @@ impl Repository {
             return Err(Error::Invalid(why.into()));
         }
 
-        let index = Index::load_beside(self, &roster.condemned).await?;
-        let previous = self.previous(history).await?;
-        let mut stored = self.store.list(PAGES).await?;
-        stored.retain(|name, _| !roster.condemned.contains(&format!("{PAGES}/{name}")));
+        // Without a base, the previous manifest only saves space, so any will do.
+        let base = history.base_for(client.cluster_map().site, latest_skip(client).await?);
+        let latest = history.latest_first().next().map(|(id, _)| id.as_str());
+        let previous = match base.or(latest) {
+            Some(id) => damage(self.manifest(id).await)?.ok(),
+            None => None,
+        };
+
+        let stock = Stock::load(self, base.filter(|_| previous.is_some()), &roster.condemned).await?;
+        let previous = previous.unwrap_or_default();
+        let stored = self.list_layers(&previous, &roster.condemned).await?;
 
         let settled = client.settled_time().await;
         if let Err(error) = &settled {
             transfer.note(&format!("the backup's date cannot be checked, so it will displace no other: {error}"));
         }
 
-        let (_, skip) = client.volume(ROOT_VOLUME).await?.numbering(Ino::ROOT).await?;
+        let skip = latest_skip(client).await?;
 
         let export = Export::open(client, u64::from_be_bytes(random()), true).await?;
-        let job = Job { repository: self, export: &export, index, previous, stored, transfer };
-        let manifest = export.during(job.run()).await;
+        let job = Job { repository: self, export: &export, stock: &stock, previous, stored, transfer };
+        let copied = export.during(job.run()).await;
         export.close(true).await;
+        let (manifest, packs) = copied?;
+
         let time = export.survey().time;
+        let id = new_id(time);
+        let recorded = stock.record(self, &id, packs).await?;
         let manifest = Manifest {
             sequence: history.next_sequence(),
             earlier: history.ids(),
             roster: roster.last,
-            skip: skip.map_or(0, |skip| skip.count),
+            skip,
+            added_bytes: manifest.added_bytes + recorded,
             is_time_doubted: is_doubted(time, settled.ok()),
-            ..manifest?
+            ..manifest
         };
 
-        let id = new_id(time);
         let backup = manifest.backup(&id)?;
         let name = format!("{BACKUPS}/{id}");
         lock.check()?;
@@ -110,20 +122,19 @@ impl Repository {
         }
         Ok(backup)
     }
+}
 
-    /// The latest manifest that can be read. It only saves space, so any will do.
-    async fn previous(&self, history: &History) -> Result<Manifest> {
-        let Some((id, _)) = history.latest_first().next() else { return Ok(Manifest::default()) };
-        Ok(damage(self.manifest(id).await)?.unwrap_or_default())
-    }
+async fn latest_skip(client: &Client) -> Result<u64> {
+    let (_, skip) = client.volume(ROOT_VOLUME).await?.numbering(Ino::ROOT).await?;
+    Ok(skip.map_or(0, |skip| skip.count))
 }
 
 struct Job<'a> {
     repository: &'a Repository,
     export: &'a Export<'a, Client>,
-    index: Index,
+    stock: &'a Stock,
     previous: Manifest,
-    /// The objects of pages, except the condemned ones.
+    /// The layers of `previous`, except the condemned ones.
     stored: BTreeMap<String, Listed>,
     transfer: &'a Transfer,
 }
@@ -138,7 +149,9 @@ struct Missing {
 /// A page that is in the repository, and what its records have.
 struct Written {
     page: Page,
+    /// Those that the repository lacks.
     chunks: Vec<(ChunkId, u32)>,
+    /// Of its records and all their chunks.
     bytes: u64,
     /// What it added to the repository.
     added: u64,
@@ -146,7 +159,8 @@ struct Written {
 }
 
 impl Job<'_> {
-    async fn run(&self) -> Result<Manifest> {
+    /// Also returns the new packs.
+    async fn run(&self) -> Result<(Manifest, Vec<IndexedPack>)> {
         let survey = self.export.survey();
         let time_ns = survey.time.secs as u64 * 1_000_000_000 + u64::from(survey.time.nanos);
         let mut manifest = Manifest { time_ns, cluster: survey.cluster.encode(), ..Manifest::default() };
@@ -159,8 +173,9 @@ impl Job<'_> {
 
         let wanted = missing.iter().flat_map(|of| batches(&of.chunks).into_iter().map(move |batch| (of, batch)));
         let chunks = futures::stream::iter(wanted).map(|(of, batch)| self.fetch(of, batch)).buffered(FETCHES);
-        manifest.added_bytes += self.repository.write_packs(chunks, self.transfer).await?;
-        Ok(manifest)
+        let packs = self.repository.write_packs(chunks, self.transfer).await?;
+        manifest.added_bytes += packs.iter().map(|pack| pack.bytes() + pack.index_bytes).sum::<u64>();
+        Ok((manifest, packs))
     }
 
     async fn copy_records(&self, group: GroupId, part: &Part, manifest: &mut Manifest) -> Result<Missing> {
@@ -179,29 +194,32 @@ impl Job<'_> {
             read.map_ok(|page| futures::stream::iter(cutter.push(page.records, &page.end)).map(Ok)).try_flatten();
 
         let write = |draft: Draft| async move {
-            let chunks = image::chunks_in(&draft.records);
+            let all = image::chunks_in(&draft.records);
+            let chunk_bytes = length(&all);
+            let mut chunks = if self.stock.has_base() { self.repository.new_chunks(&draft).await? } else { all };
+            chunks.retain(|(chunk, _)| !self.stock.index.has_lasting(*chunk));
+
             let lineage = Lineage::find(&draft.records);
             let bytes = size_of(&draft.records);
             self.transfer.expect(bytes);
             let (page, added) = self.repository.write_page(draft, &self.stored, self.transfer).await?;
             self.transfer.advance(bytes);
-            Ok::<_, Error>(Written { page, chunks, bytes, added, lineage })
+            Ok::<_, Error>(Written { page, chunks, bytes: bytes + chunk_bytes, added, lineage })
         };
         let mut written = std::pin::pin!(drafts.map_ok(write).try_buffered(PAGES_AT_ONCE));
 
         let mut pages = Vec::new();
         let mut missing = Missing { group, space, chunks: Vec::new() };
-        while let Some(Written { page, mut chunks, bytes, added, lineage }) = written.try_next().await? {
+        while let Some(Written { page, chunks, bytes, added, lineage }) = written.try_next().await? {
             if let Some(lineage) = lineage {
                 manifest.term = lineage.term;
                 manifest.predecessors = lineage.predecessors.iter().map(|site| site.0).collect();
             }
 
             pages.push(page);
-            manifest.bytes += bytes + length(&chunks);
+            manifest.bytes += bytes;
             manifest.added_bytes += added;
 
-            chunks.retain(|(chunk, _)| !self.index.has_lasting(*chunk));
             self.transfer.expect(length(&chunks));
             missing.chunks.extend(chunks);
         }

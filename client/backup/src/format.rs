@@ -1,5 +1,7 @@
 //! The messages that a repository stores, as protobuf. A field may be added; a change of meaning needs a new format.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -12,6 +14,8 @@ pub(crate) const BACKUPS: &str = "backups";
 pub(crate) const PAGES: &str = "pages";
 pub(crate) const PACKS: &str = "packs";
 pub(crate) const INDEX: &str = "index";
+pub(crate) const MERGED: &str = "merged";
+pub(crate) const INVENTORY: &str = "inventory";
 pub(crate) const LOCKS: &str = "locks";
 pub(crate) const ROSTER: &str = "roster";
 
@@ -154,4 +158,19 @@ pub(crate) struct PackedChunk {
     /// Its size once sealed.
     #[prost(uint32, tag = "3")]
     pub(crate) stored_bytes: u32,
+}
+
+/// Copies of the indexes of some packs, by their names.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct MergedIndex {
+    #[prost(btree_map = "string, message", tag = "1")]
+    pub(crate) packs: BTreeMap<String, PackIndex>,
+}
+
+/// Packs and indexes that hold all chunks of the backup of the same name.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Inventory {
+    /// For each batch, a sum over the names and sizes of its objects.
+    #[prost(btree_map = "string, fixed64", tag = "1")]
+    pub(crate) sums: BTreeMap<String, u64>,
 }

@@ -118,6 +118,16 @@ impl History {
         self.0.iter().rev().filter_map(|made| Some((&made.id, made.manifest.as_ref().ok()?)))
     }
 
+    /// The latest backup of a cluster, if no other is likely to have chunks that it lacks and the cluster now has. That
+    /// happens after a successor has handed back, and after a loss of changes, which begins another `skip`.
+    pub(crate) fn base_for(&self, site: SiteId, skip: u64) -> Option<&str> {
+        let is_own =
+            |id: &str, manifest: &Manifest| manifest.backup(id).is_ok_and(|backup| backup.cluster.site == site);
+        let (id, manifest) =
+            self.latest_first().find(|(id, it)| is_own(id, it) || it.predecessors.contains(&site.0))?;
+        (is_own(id, manifest) && manifest.skip == skip).then_some(id.as_str())
+    }
+
     /// The id that `wanted` is, or is the start of, or the last for `latest`.
     pub(crate) fn resolve(&self, wanted: &str) -> Result<String> {
         let mut ids = self.ids();

@@ -1,4 +1,4 @@
-//! Where the repository's chunks are. It is built from the indexes of all packs, and takes 32 bytes for each chunk.
+//! Where the repository's chunks are. It is built from the indexes of packs, and takes 32 bytes for each chunk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -8,9 +8,11 @@ use futures::{StreamExt, TryStreamExt};
 use weft_core::ids::{ChunkId, ClientId};
 
 use crate::error::{Error, Result, damage};
-use crate::format::{INDEX, PACKS, PackIndex};
+use crate::format::{INDEX, Inventory, PACKS, PackIndex, PackedChunk};
+use crate::merged::IndexedPack;
 use crate::pack::label;
 use crate::repository::{READS, Repository};
+use crate::store::Listed;
 use crate::transfer::{Transfer, compute};
 
 /// A chunk in a pack.
@@ -36,6 +38,8 @@ pub(crate) struct Pack {
     pub(crate) bytes: u64,
     /// By the store; `None` if it is missing.
     found_bytes: Option<u64>,
+    /// The size of its index; `None` if that is damaged or missing, and a merged index has stood in.
+    index_bytes: Option<u64>,
     /// A prune may delete it at any time.
     is_condemned: bool,
 }
@@ -43,6 +47,10 @@ pub(crate) struct Pack {
 impl Pack {
     pub(crate) fn object(&self) -> String {
         format!("{PACKS}/{}", self.name)
+    }
+
+    pub(crate) fn has_lost_index(&self) -> bool {
+        self.index_bytes.is_none()
     }
 
     pub(crate) fn check(&self) -> Result<()> {
@@ -54,14 +62,33 @@ impl Pack {
     }
 }
 
+/// Packs and indexes, by their names.
+#[derive(Default)]
+pub(crate) struct Listing {
+    pub(crate) indexes: BTreeMap<String, Listed>,
+    pub(crate) packs: BTreeMap<String, Listed>,
+}
+
+impl Listing {
+    pub(crate) async fn of(repository: &Repository) -> Result<Listing> {
+        // In this order, since a pack is written before its index.
+        let indexes = repository.store.list(INDEX).await?;
+        let packs = repository.store.list(PACKS).await?;
+        Ok(Listing { indexes, packs })
+    }
+}
+
+#[derive(Default)]
 pub(crate) struct Index {
     pub(crate) packs: Vec<Pack>,
     /// Sorted by chunk. Of several copies, those in packs of the right size come first, and of these the lasting ones.
     pub(crate) entries: Vec<Entry>,
-    /// The names of the indexes that are damaged.
+    /// The names of the indexes that are damaged, in order.
     pub(crate) damaged: Vec<String>,
     /// The packs that have no index, as an interrupted backup leaves them, with their sizes.
     pub(crate) unindexed: BTreeMap<String, u64>,
+    /// Of all objects that were found, except the condemned ones.
+    pub(crate) inventory: Inventory,
 }
 
 impl Index {
@@ -71,9 +98,31 @@ impl Index {
 
     /// As [`Index::load`], for a command that must know which objects are `condemned`.
     pub(crate) async fn load_beside(repository: &Repository, condemned: &BTreeSet<String>) -> Result<Index> {
-        // In this order, since a pack is written before its index.
-        let indexes = repository.store.list(INDEX).await?;
-        let packs = repository.store.list(PACKS).await?;
+        let mut index = Index::of_listing(repository, Listing::of(repository).await?, condemned).await?;
+        let mut lost: Vec<String> = index.unindexed.keys().cloned().collect();
+        lost.retain(|name| !condemned.contains(&format!("{PACKS}/{name}")));
+        lost.extend(index.damaged.iter().cloned());
+        lost.sort();
+        if lost.is_empty() {
+            return Ok(index);
+        }
+
+        for (name, contents) in repository.read_merged(&lost).await?.indexes {
+            let found_bytes = damage(repository.store.size(&format!("{PACKS}/{name}")).await)?.ok();
+            index.unindexed.remove(&name);
+            index.add(name, found_bytes, None, &contents);
+        }
+        index.sort(condemned);
+        Ok(index)
+    }
+
+    /// Reads the indexes of these packs. It lacks the chunks of those that are damaged.
+    pub(crate) async fn of_listing(
+        repository: &Repository,
+        listing: Listing,
+        condemned: &BTreeSet<String>,
+    ) -> Result<Index> {
+        let Listing { indexes, packs } = listing;
         let names: BTreeSet<String> = indexes.keys().chain(packs.keys()).cloned().collect();
 
         // Either listing may have omitted its half of a pair.
@@ -87,26 +136,41 @@ impl Index {
             Ok::<_, Error>((name, contents, found_bytes))
         };
 
-        let mut index =
-            Index { packs: Vec::new(), entries: Vec::new(), damaged: Vec::new(), unindexed: BTreeMap::new() };
+        let mut index = Index::default();
         let mut all = futures::stream::iter(names).map(read).buffered(READS);
         while let Some((name, contents, found_bytes)) = all.try_next().await? {
+            // With a size of 0, an inventory matches no later listing.
+            let index_bytes = indexes.get(&name).map_or(0, |listed| listed.bytes);
+            if !condemned.contains(&format!("{PACKS}/{name}")) {
+                if let Some(bytes) = found_bytes {
+                    index.inventory.add(PACKS, &name, bytes);
+                }
+                if !matches!(contents, Err(Error::Missing(_))) {
+                    index.inventory.add(INDEX, &name, index_bytes);
+                }
+            }
+
             match contents {
-                Ok(contents) => index.add(name, found_bytes, &contents),
+                Ok(contents) => index.add(name, found_bytes, Some(index_bytes), &contents),
                 Err(Error::Missing(_)) => index.unindexed.extend(found_bytes.map(|bytes| (name, bytes))),
                 Err(_) => index.damaged.push(name),
             }
         }
 
-        for pack in &mut index.packs {
-            pack.is_condemned = condemned.contains(&pack.object());
-        }
-        let flaws: Vec<_> = index.packs.iter().map(|pack| (pack.check().is_err(), pack.is_condemned)).collect();
-        index.entries.sort_unstable_by_key(|entry| (entry.chunk, flaws[entry.pack as usize], entry.pack));
+        index.sort(condemned);
         Ok(index)
     }
 
-    fn add(&mut self, name: String, found_bytes: Option<u64>, contents: &PackIndex) {
+    fn sort(&mut self, condemned: &BTreeSet<String>) {
+        for pack in &mut self.packs {
+            pack.is_condemned = condemned.contains(&pack.object());
+        }
+        let flaws: Vec<_> =
+            self.packs.iter().map(|pack| (pack.check().is_err(), pack.is_condemned, pack.has_lost_index())).collect();
+        self.entries.sort_unstable_by_key(|entry| (entry.chunk, flaws[entry.pack as usize], entry.pack));
+    }
+
+    fn add(&mut self, name: String, found_bytes: Option<u64>, index_bytes: Option<u64>, contents: &PackIndex) {
         let pack = self.packs.len() as u32;
         let mut offset = 0u32;
         for packed in &contents.chunks {
@@ -114,7 +178,7 @@ impl Index {
             self.entries.push(Entry { chunk, pack, offset, stored_bytes: packed.stored_bytes });
             offset = offset.saturating_add(packed.stored_bytes);
         }
-        self.packs.push(Pack { name, bytes: offset.into(), found_bytes, is_condemned: false });
+        self.packs.push(Pack { name, bytes: offset.into(), found_bytes, index_bytes, is_condemned: false });
     }
 
     /// Whether a new backup can rely on a copy of the chunk.
@@ -176,6 +240,21 @@ impl Index {
             move |(entry, sealed): (Entry, Bytes)| Some((entry.chunk, sealer.open(&label(entry.chunk), sealed)?));
         let opened = compute(move || entries.into_iter().zip(sealed).map(open).collect::<Option<Vec<_>>>()).await;
         opened.ok_or(Error::Damaged(object))
+    }
+
+    /// The packs that have the right size and an intact index.
+    pub(crate) fn sound_packs(&self) -> Box<dyn Iterator<Item = IndexedPack> + Send + '_> {
+        let packed = |at: usize| {
+            let Entry { chunk, stored_bytes, .. } = self.entries[at];
+            PackedChunk { client: chunk.client.0, counter: chunk.counter, stored_bytes }
+        };
+
+        Box::new(self.packs.iter().zip(self.by_pack()).filter_map(move |(pack, mut positions)| {
+            pack.check().ok()?;
+            positions.sort_unstable_by_key(|at| self.entries[*at].offset);
+            let index = PackIndex { chunks: positions.into_iter().map(packed).collect() };
+            Some(IndexedPack { name: pack.name.clone(), index, index_bytes: pack.index_bytes? })
+        }))
     }
 
     /// For each pack, the positions of its entries.

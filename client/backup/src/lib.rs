@@ -18,8 +18,8 @@
 //! ```
 //!
 //! Invariants:
-//! - An object never changes. A pack is written before its index, and a manifest after all that it names.
-//! - Only `prune` deletes, in the opposite order, and only what it has announced in the roster.
+//! - Only inventories change. A pack is written before its index, and a manifest after all that it names.
+//! - Only `prune` deletes, in the opposite order, and only data that it has announced in the roster.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "backups do not run in the simulator")]
 
 mod ballot;
@@ -30,8 +30,10 @@ mod format;
 mod get;
 mod history;
 mod index;
+mod inventory;
 mod key;
 mod lock;
+mod merged;
 mod pack;
 mod pages;
 mod prune;

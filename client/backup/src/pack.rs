@@ -6,7 +6,9 @@ use weft_core::ids::ChunkId;
 
 use crate::error::Result;
 use crate::format::{INDEX, PACKS, PackIndex, PackedChunk};
+use crate::merged::IndexedPack;
 use crate::repository::{Repository, new_name};
+use crate::seal::{hex, random};
 use crate::transfer::Transfer;
 
 const PACK_BYTES: u64 = 16 << 20;
@@ -22,13 +24,18 @@ pub(crate) fn label(chunk: ChunkId) -> String {
     format!("chunk {chunk}")
 }
 
+/// The batch of a pack or an index; empty for those of Weft 0.2.1.
+pub(crate) fn batch_of(name: &str) -> &str {
+    name.split_once('-').map_or("", |(_, batch)| batch)
+}
+
 impl Repository {
-    /// Stores chunks in new packs. Returns the bytes added.
+    /// Stores chunks in a new batch of packs.
     pub(crate) async fn write_packs(
         &self,
         chunks: impl Stream<Item = Result<Vec<Sealed>>>,
         transfer: &Transfer,
-    ) -> Result<u64> {
+    ) -> Result<Vec<IndexedPack>> {
         let full =
             transfer.bytes_per_s().map_or(PACK_BYTES, |rate| (rate * LIMITED_PACK_S).clamp(MIN_PACK_BYTES, PACK_BYTES));
         let packs = futures::stream::try_unfold(Box::pin(chunks.fuse()), |mut chunks| async move {
@@ -45,21 +52,21 @@ impl Repository {
             Ok((!pack.is_empty()).then_some((pack, chunks)))
         });
 
-        let written = packs.map_ok(|pack| self.write_pack(pack)).try_buffer_unordered(UPLOADS);
-        written.try_fold(0, |sum, bytes| async move { Ok(sum + bytes) }).await
+        let batch = hex(&random::<8>());
+        let write = |pack| self.write_pack(format!("{}-{batch}", new_name()), pack);
+        packs.map_ok(write).try_buffer_unordered(UPLOADS).try_collect().await
     }
 
-    async fn write_pack(&self, pack: Vec<Sealed>) -> Result<u64> {
+    async fn write_pack(&self, name: String, pack: Vec<Sealed>) -> Result<IndexedPack> {
         let packed = |(chunk, sealed): &Sealed| PackedChunk {
             client: chunk.client.0,
             counter: chunk.counter,
             stored_bytes: sealed.len() as u32,
         };
         let index = PackIndex { chunks: pack.iter().map(packed).collect() };
-        let bytes: u64 = index.chunks.iter().map(|packed| u64::from(packed.stored_bytes)).sum();
 
-        let name = new_name();
         self.store.put(&format!("{PACKS}/{name}"), pack.into_iter().map(|(_, sealed)| sealed).collect()).await?;
-        Ok(bytes + self.write(&format!("{INDEX}/{name}"), index, &Transfer::default()).await?)
+        let index_bytes = self.write(&format!("{INDEX}/{name}"), index.clone(), &Transfer::default()).await?;
+        Ok(IndexedPack { name, index, index_bytes })
     }
 }

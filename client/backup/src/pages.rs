@@ -3,14 +3,14 @@
 //! A page is a range of keys, stored as layers. A backup cuts its pages where the previous one did, and adds a layer with
 //! only the records that have changed. Scattered changes therefore cost what they weigh, and not a page each.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use weft_core::ids::{ChunkId, SpaceId};
 use weft_core::image::{self, Difference, Digest, END, PageSize, Record, START};
 
 use crate::error::{Error, Result, damage};
-use crate::format::{Change, Layer, LayerRef, PAGES, Page};
+use crate::format::{Change, Layer, LayerRef, Manifest, PAGES, Page};
 use crate::repository::{Repository, new_name};
 use crate::store::Listed;
 use crate::transfer::Transfer;
@@ -122,6 +122,40 @@ impl Repository {
     /// The chunks whose reference counts a page holds, with their lengths.
     pub(crate) async fn chunks_of(&self, space: SpaceId, page: &Page) -> Result<Vec<(ChunkId, u32)>> {
         Ok(if page.counts_chunks(space) { image::chunks_in(&self.read_page(page).await?) } else { Vec::new() })
+    }
+
+    /// Those of a draft's chunks that the previous backup is not known to have.
+    pub(crate) async fn new_chunks(&self, draft: &Draft) -> Result<Vec<(ChunkId, u32)>> {
+        let mut chunks = image::chunks_in(&draft.records);
+        let Some(previous) = draft.previous.as_ref().filter(|_| !chunks.is_empty()) else { return Ok(chunks) };
+        if previous.digest == Digest::of(&draft.records)[..] {
+            return Ok(Vec::new());
+        }
+
+        let known = image::chunks_in(&damage(self.read_page(previous).await)?.unwrap_or_default());
+        chunks.retain(|chunk| known.binary_search(chunk).is_err());
+        Ok(chunks)
+    }
+
+    /// The listing of a backup's layers, except the condemned ones.
+    pub(crate) async fn list_layers(
+        &self,
+        manifest: &Manifest,
+        condemned: &BTreeSet<String>,
+    ) -> Result<BTreeMap<String, Listed>> {
+        let mut wanted = BTreeSet::new();
+        for page in manifest.parts.iter().flat_map(|part| &part.pages) {
+            wanted.extend(page.layers.iter().map(|layer| layer.name.as_str()));
+        }
+
+        let mut stored = BTreeMap::new();
+        let visit = |name: String, listed| {
+            if wanted.contains(name.as_str()) && !condemned.contains(&format!("{PAGES}/{name}")) {
+                stored.insert(name, listed);
+            }
+        };
+        self.store.visit(PAGES, visit).await?;
+        Ok(stored)
     }
 
     async fn merge(&self, layers: &[LayerRef], start: &Bytes, end: &Bytes) -> Result<Vec<Record>> {

@@ -4,12 +4,14 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, TryStreamExt};
+use weft_core::ids::SiteId;
 
 use crate::error::{Error, Result};
-use crate::format::{BACKUPS, INDEX, PACKS, PAGES, ROSTER};
+use crate::format::{BACKUPS, INDEX, INVENTORY, Inventory, MERGED, PACKS, PAGES, ROSTER};
 use crate::history::{History, Survey};
 use crate::index::{Entry, Index, Pack};
 use crate::lock::{Lock, Sharing};
+use crate::merged::IndexedPack;
 use crate::repository::{READS, Repository};
 use crate::retention::{Branch, Dated, Retention};
 use crate::roster::Roster;
@@ -49,6 +51,13 @@ impl Repository {
             let Survey { history, mut roster, missed } = Survey::load_proven(self).await?;
             roster.ids = history.ids().into_iter().collect();
             let pruned = select(history, retention)?;
+
+            // Before the packs, so that it has no copy of an index that this prune does not see.
+            let mut outdated = BTreeSet::new();
+            for dir in [INVENTORY, MERGED] {
+                self.store.visit(dir, |name, _| _ = outdated.insert(format!("{dir}/{name}"))).await?;
+            }
+
             let (index, marks) = match self.mark(&pruned.kept, &roster.condemned).await {
                 // A listing may have omitted what seems to be missing.
                 Err(Error::Invalid(_)) => self.mark(&pruned.kept, &roster.condemned).await?,
@@ -61,14 +70,22 @@ impl Repository {
             let removed: Vec<String> = pruned.removed.iter().cloned().chain(missed).collect();
 
             lock.check()?;
-            let dirs = [BACKUPS, PAGES, PACKS, INDEX, ROSTER];
+            let dirs = [BACKUPS, PAGES, PACKS, INDEX, MERGED, INVENTORY, ROSTER];
             let partial: u64 = dirs.into_iter().map(|dir| self.store.remove_partial_files(dir)).sum();
             let manifests: u64 = removed.iter().filter_map(|id| backups.get(id)).map(|listed| listed.bytes).sum();
 
             // Whole objects go first, so that a full store has room for the packs that are rewritten.
             let sweep = Sweep { repository: self, lock, transfer };
             sweep.remove(&mut roster, &removed, &garbage.objects).await?;
-            sweep.repack(&mut roster, garbage.sparse).await?;
+            let mut gone = garbage.objects;
+            gone.extend(garbage.sparse.iter().map(|(pack, _)| pack.object()));
+            let written = sweep.repack(&mut roster, garbage.sparse).await?;
+
+            let mut left: Vec<IndexedPack> = index.sound_packs().chain(written).collect();
+            left.retain(|pack| !gone.contains(&format!("{PACKS}/{}", pack.name)));
+            if let Err(error) = sweep.take_inventory(left, &marks, outdated).await {
+                transfer.note(&format!("the prune is complete, but the next backup may read all indexes: {error}"));
+            }
             Ok(Pruned { freed_bytes: partial + manifests + garbage.bytes, ..pruned })
         })
         .await
@@ -78,17 +95,19 @@ impl Repository {
         let index = Index::load_beside(self, condemned).await?;
         let mut checker = Checker::new(self, &index, false).await?;
         let mut layers = BTreeSet::new();
+        let mut latest = BTreeMap::new();
         for id in kept {
             let manifest = self.manifest(id).await?;
             if let Some(fault) = checker.check(&manifest).await?.first() {
                 return Err(kept_is_damaged(id, fault));
             }
 
+            latest.insert(manifest.backup(id)?.cluster.site, id.clone());
             let pages = manifest.parts.into_iter().flat_map(|part| part.pages);
             layers.extend(pages.flat_map(|page| page.layers).map(|layer| layer.name));
         }
 
-        let marks = Marks { layers, chunks: checker.is_used };
+        let marks = Marks { layers, chunks: checker.is_used, latest };
         Ok((index, marks))
     }
 }
@@ -131,6 +150,8 @@ struct Marks {
     layers: BTreeSet<String>,
     /// For each entry of the index.
     chunks: Vec<bool>,
+    /// The id of the last backup of each cluster.
+    latest: BTreeMap<SiteId, String>,
 }
 
 /// A pack, and its entries that are in use.
@@ -168,7 +189,7 @@ impl<'a> Garbage<'a> {
             objects.remove(&pack.object());
             if used.is_empty() {
                 objects.insert(pack.object());
-            } else if waste >= pack.bytes / WASTE_DIVISOR && waste > 0 {
+            } else if waste >= pack.bytes / WASTE_DIVISOR && waste > 0 || pack.has_lost_index() {
                 sparse.push((pack, used));
             } else {
                 continue;
@@ -222,24 +243,48 @@ impl Sweep<'_> {
         }
     }
 
-    /// A pack is condemned only once its chunks have another copy.
-    async fn repack(&self, roster: &mut Roster, mut sparse: Vec<Sparse<'_>>) -> Result<()> {
+    /// A pack is condemned only once its chunks have another copy. Returns the new packs.
+    async fn repack(&self, roster: &mut Roster, mut sparse: Vec<Sparse<'_>>) -> Result<Vec<IndexedPack>> {
         self.transfer.expect(sparse.iter().map(|(_, used)| size_of(used)).sum());
         sparse.sort_by_key(|(pack, _)| Reverse(pack.bytes));
 
+        let mut written = Vec::new();
         let mut done = 0;
         while done < sparse.len() {
             // Each batch costs an entry, so they grow with the space that has been freed.
             let end = sparse.len().min(done + REPACKED_AT_ONCE + done / WASTE_DIVISOR as usize);
             let some = &sparse[done..end];
             let chunks = futures::stream::iter(some).then(|(pack, used)| self.read_sealed(pack.object(), used));
-            self.repository.write_packs(chunks, self.transfer).await?;
+            written.extend(self.repository.write_packs(chunks, self.transfer).await?);
 
             let objects: BTreeSet<String> = some.iter().map(|(pack, _)| pack.object()).collect();
             roster.condemned.extend(objects.iter().cloned());
             roster.record_prune(self.repository).await?;
             self.delete_condemned(roster, &objects).await?;
             done = end;
+        }
+        Ok(written)
+    }
+
+    /// Replaces the `outdated` merged indexes and inventories with those of the packs that are `left`.
+    async fn take_inventory(
+        &self,
+        left: Vec<IndexedPack>,
+        marks: &Marks,
+        mut outdated: BTreeSet<String>,
+    ) -> Result<()> {
+        let mut inventory = Inventory::default();
+        for pack in &left {
+            inventory.add_pack(pack);
+        }
+        self.repository.write_merged(left.into_iter(), &mut inventory).await?;
+
+        for id in marks.latest.values() {
+            inventory.write(self.repository, id).await?;
+            outdated.remove(&format!("{INVENTORY}/{id}"));
+        }
+        for object in &outdated {
+            self.delete(object).await?;
         }
         Ok(())
     }

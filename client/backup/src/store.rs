@@ -16,6 +16,10 @@ use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutPayload};
 
 use crate::cloud::{self, Access};
 use crate::error::{Error, Result};
+use crate::transfer::compute;
+
+/// Files that are looked up in one blocking call.
+const LISTED_FILES: usize = 1024;
 
 /// The location of a repository.
 #[derive(Clone)]
@@ -174,25 +178,27 @@ impl Store {
 
     /// The objects of a directory whose names could be ours. Other programs leave files such as `.DS_Store`.
     pub(crate) async fn list(&self, dir: &str) -> Result<BTreeMap<String, Listed>> {
+        let mut found = BTreeMap::new();
+        self.visit(dir, |name, listed| _ = found.insert(name, listed)).await?;
+        Ok(found)
+    }
+
+    /// As [`Store::list`], in any order and in constant memory.
+    pub(crate) async fn visit(&self, dir: &str, mut each: impl FnMut(String, Listed)) -> Result<()> {
         if let Some(root) = &self.dir {
-            let path = root.join(dir);
             let object = format!("{}/{dir}", self.location.trim_end_matches('/'));
-            let listed = crate::transfer::compute(move || list_files(&path)).await;
+            let listed = visit_files(root.join(dir), each).await;
             return listed.map_err(|error| Error::Store { verb: "list", object, cause: error.to_string() });
         }
 
-        let mut found = BTreeMap::new();
         let mut objects = self.objects.list(Some(&dir.into()));
         while let Some(object) = objects.try_next().await.map_err(|error| self.failed("list", dir, error))? {
             let name = object.location.as_ref().strip_prefix(dir).and_then(|rest| rest.strip_prefix('/'));
             if let Some(name) = name.filter(|name| is_ours(name)) {
-                found.insert(
-                    name.to_string(),
-                    Listed { bytes: object.size, modified: object.last_modified.timestamp() },
-                );
+                each(name.to_string(), Listed { bytes: object.size, modified: object.last_modified.timestamp() });
             }
         }
-        Ok(found)
+        Ok(())
     }
 
     /// Removes the temporary files of writers that were killed, which no listing shows. Returns their size.
@@ -208,19 +214,39 @@ impl Store {
 }
 
 /// The listing of `object_store` leaves out the files that it fails to look up.
-fn list_files(dir: &std::path::Path) -> std::io::Result<BTreeMap<String, Listed>> {
-    let is_absent = |error: &std::io::Error| error.kind() == std::io::ErrorKind::NotFound;
-    let entries = match std::fs::read_dir(dir) {
-        Err(error) if is_absent(&error) => return Ok(BTreeMap::new()),
+async fn visit_files(dir: PathBuf, mut each: impl FnMut(String, Listed)) -> std::io::Result<()> {
+    let mut entries = match compute(move || std::fs::read_dir(dir)).await {
+        Err(error) if is_absent(&error) => return Ok(()),
         entries => entries?,
     };
 
-    let mut found = BTreeMap::new();
-    for entry in entries {
+    loop {
+        let (files, rest) = compute(move || next_files(&mut entries).map(|files| (files, entries))).await?;
+        let is_last = files.len() < LISTED_FILES;
+        for (name, listed) in files {
+            each(name, listed);
+        }
+
+        if is_last {
+            return Ok(());
+        }
+        entries = rest;
+    }
+}
+
+fn is_absent(error: &std::io::Error) -> bool {
+    error.kind() == std::io::ErrorKind::NotFound
+}
+
+fn next_files(entries: &mut std::fs::ReadDir) -> std::io::Result<Vec<(String, Listed)>> {
+    let mut found = Vec::new();
+    while found.len() < LISTED_FILES
+        && let Some(entry) = entries.next()
+    {
         let entry = entry?;
         let Some(name) = entry.file_name().into_string().ok().filter(|name| is_ours(name)) else { continue };
         match std::fs::metadata(entry.path()) {
-            Ok(file) if file.is_file() => _ = found.insert(name, Listed { bytes: file.len(), modified: file.mtime() }),
+            Ok(file) if file.is_file() => found.push((name, Listed { bytes: file.len(), modified: file.mtime() })),
             Err(error) if !is_absent(&error) => return Err(error),
             _ => {}
         }
@@ -260,6 +286,17 @@ mod tests {
         for (dir, path) in [("repo", "repo"), ("/a/b:c", "/a/b:c"), ("12:30", "12:30"), ("file:///a", "/a")] {
             assert_eq!(Store::directory_of(dir), Some(path.as_ref()));
         }
+    }
+
+    #[tokio::test]
+    async fn a_large_directory_is_listed_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        for number in 0..=LISTED_FILES {
+            std::fs::write(dir.path().join(format!("{number:024}")), []).unwrap();
+        }
+
+        let store = Store::open(dir.path().to_str().unwrap(), false).unwrap();
+        assert_eq!(store.list(".").await.unwrap().len(), LISTED_FILES + 1);
     }
 
     #[test]

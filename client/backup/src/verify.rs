@@ -48,6 +48,7 @@ impl Repository {
                 verified.faults.insert(fault.to_string());
             }
             if deep {
+                verified.faults.extend(self.read_merged(&[]).await?.faults.iter().map(ToString::to_string));
                 checker.read_packs(transfer).await?;
                 verified.faults.extend(checker.bad_packs.iter().map(|pack| checker.damaged(*pack).to_string()));
             }
@@ -62,6 +63,14 @@ impl Repository {
                 };
                 if faults.is_empty() { &mut verified.intact } else { &mut verified.damaged }.push(id);
                 verified.faults.extend(faults.iter().map(ToString::to_string));
+            }
+
+            // A merged index has stood in for these, but that was their last copy.
+            for (entry, is_used) in index.entries.iter().zip(&checker.is_used) {
+                let pack = &index.packs[entry.pack as usize];
+                if *is_used && pack.has_lost_index() && index.damaged.binary_search(&pack.name).is_err() {
+                    verified.faults.insert(Error::Missing(format!("{INDEX}/{}", pack.name)).to_string());
+                }
             }
             Ok(verified)
         })

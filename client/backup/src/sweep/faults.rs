@@ -118,6 +118,16 @@ pub(super) fn jittery(objects: &InMemory, seed: u64) -> Repository {
     repository(Faulty::new(objects.clone(), conditions, Plan::Jitter { seed }))
 }
 
+/// A way to these objects, and a function that counts its reads in a directory.
+pub(super) fn count_reads(objects: &InMemory) -> (Repository, impl Fn(&str) -> usize + use<>) {
+    let store = Faulty::new(objects.clone(), Conditions::Honoured, Plan::Sound);
+    let calls = store.calls.clone();
+    let count = move |dir: &str| {
+        calls.lock().iter().filter(|(call, path)| *call == Call::Read && path.starts_with(dir)).count()
+    };
+    (repository(store), count)
+}
+
 /// The repository in these objects.
 pub(super) fn repository(objects: impl ObjectStore) -> Repository {
     Repository { store: Store::over(Arc::new(objects)), sealer: in_memory().sealer }

@@ -4,6 +4,7 @@
 
 mod cluster;
 mod faults;
+mod inventories;
 #[path = "../../../../tests/src/support.rs"]
 #[allow(unreachable_pub, reason = "it is public in its own crate")]
 mod support;

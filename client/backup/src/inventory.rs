@@ -1,0 +1,102 @@
+//! Inventories, which let a backup rely on the chunks of an earlier one without reading their indexes.
+//!
+//! A *batch* is the packs that one command wrote together; their names have one suffix. An inventory has a checksum of
+//! each batch's listing, and says that its backup has all its chunks while these objects exist. That stays true whatever
+//! other commands do. An inventory that is outdated, damaged or missing only costs the next backup a read of all indexes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::error::{Result, damage};
+use crate::format::{INDEX, INVENTORY, Inventory, MERGED, PACKS};
+use crate::index::{Index, Listing};
+use crate::merged::IndexedPack;
+use crate::pack::batch_of;
+use crate::repository::Repository;
+use crate::transfer::Transfer;
+
+impl Inventory {
+    pub(crate) fn add(&mut self, dir: &str, name: &str, bytes: u64) {
+        let sum = self.sums.entry(batch_of(name).into()).or_default();
+        *sum = sum.wrapping_add(xxh3_64_with_seed(format!("{dir}/{name}").as_bytes(), bytes));
+    }
+
+    pub(crate) fn add_pack(&mut self, pack: &IndexedPack) {
+        self.add(PACKS, &pack.name, pack.bytes());
+        self.add(INDEX, &pack.name, pack.index_bytes);
+    }
+
+    /// Returns the object's size.
+    pub(crate) async fn write(&self, repository: &Repository, id: &str) -> Result<u64> {
+        repository.write(&format!("{INVENTORY}/{id}"), self.clone(), &Transfer::default()).await
+    }
+}
+
+/// The chunks that a new backup need not store.
+pub(crate) struct Stock {
+    /// The inventory of an earlier backup, if all chunks of that are known to be there.
+    proven: Option<Inventory>,
+    /// Of the packs that it does not cover.
+    pub(crate) index: Index,
+}
+
+impl Stock {
+    /// Uses the inventory of the backup `base`, if the repository still matches that.
+    pub(crate) async fn load(
+        repository: &Repository,
+        base: Option<&str>,
+        condemned: &BTreeSet<String>,
+    ) -> Result<Stock> {
+        if let Some(id) = base
+            && let Ok(inventory) = damage(repository.read::<Inventory>(&format!("{INVENTORY}/{id}")).await)?
+            && let Some(added) = list_additions(repository, &inventory, condemned).await?
+        {
+            return Ok(Stock {
+                proven: Some(inventory),
+                index: Index::of_listing(repository, added, condemned).await?,
+            });
+        }
+
+        let all = Listing::of(repository).await?;
+        Ok(Stock { proven: None, index: Index::of_listing(repository, all, condemned).await? })
+    }
+
+    pub(crate) fn has_base(&self) -> bool {
+        self.proven.is_some()
+    }
+
+    /// Stores the inventory of a backup that has added the packs `written`. Returns the bytes added.
+    pub(crate) async fn record(self, repository: &Repository, id: &str, written: Vec<IndexedPack>) -> Result<u64> {
+        let mut inventory = self.proven.unwrap_or_default();
+        inventory.sums.extend(self.index.inventory.sums.clone());
+        for pack in &written {
+            inventory.add_pack(pack);
+        }
+
+        let merged = repository.write_merged(self.index.sound_packs().chain(written), &mut inventory).await?;
+        Ok(merged + inventory.write(repository, id).await?)
+    }
+}
+
+/// The objects of the batches that an inventory lacks; `None` if one of its own has changed.
+async fn list_additions(
+    repository: &Repository,
+    inventory: &Inventory,
+    condemned: &BTreeSet<String>,
+) -> Result<Option<Listing>> {
+    let mut found = Inventory::default();
+    let mut added = Listing::default();
+    let mut other_copies = BTreeMap::new();
+    for (dir, added) in [(INDEX, &mut added.indexes), (PACKS, &mut added.packs), (MERGED, &mut other_copies)] {
+        let visit = |name: String, listed: crate::store::Listed| {
+            if !inventory.sums.contains_key(batch_of(&name)) {
+                added.insert(name, listed);
+            } else if !condemned.contains(&format!("{PACKS}/{name}")) {
+                found.add(dir, &name, listed.bytes);
+            }
+        };
+        repository.store.visit(dir, visit).await?;
+    }
+    Ok((found == *inventory).then_some(added))
+}
