@@ -194,7 +194,7 @@ impl Images {
     }
 
     /// The system group is first.
-    pub(super) fn all_groups(&self) -> Vec<GroupId> {
+    pub(crate) fn all_groups(&self) -> Vec<GroupId> {
         self.copier.map.get().groups.iter().map(|group| group.id).collect()
     }
 

@@ -31,6 +31,7 @@ pub(crate) async fn run(mirrors: Arc<Mirrors>, mut stop: watch::Receiver<bool>) 
         let mut standby = Standby::default();
         loop {
             images.views.expire(|id| images.groups.group(id).is_some());
+            images.rounds.expire();
             let system = images.copier.site.route.led();
             let import =
                 system.as_ref().and_then(|system| system.read_local(import::state).ok()?).filter(Import::is_active);

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::ids::{ChunkId, GroupId, SpaceId};
 use weft_core::image::intake::{self, ImageStep};
+use weft_core::image::patch::{self, MarkedView, Plan};
 use weft_core::image::{self, Description, Digest, END, ImageAsk, ImageReply, PageSize, Part, handover, hold};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_CHUNK;
@@ -21,6 +22,7 @@ use weft_proto::image::{MAX_BATCH, unexpected};
 use super::{Images, Sender, step};
 use crate::chunk::index::ChunkKey;
 use crate::meta::Group;
+use crate::meta::watches::Scope;
 use crate::site::lead::Act;
 use crate::trust::admin::failed;
 
@@ -28,27 +30,43 @@ use crate::trust::admin::failed;
 const VIEW_TIMEOUT: Duration = Duration::from_secs(hold::TERM_S as u64);
 /// The most pages in one summary.
 const MAX_SUMMARIES: usize = 128;
+/// A patch with more records than this for each range consists of merged ranges.
+const COARSE_RECORDS: usize = 4;
 /// Concurrent chunk reads of one request.
 const READS: usize = 16;
 
 type SharedView = Arc<dyn View + Send + Sync>;
 
-/// The open views of a node, each with when it was last used.
+struct OpenView {
+    view: SharedView,
+    /// The count in its [`MarkedView`], if a standby has opened it.
+    count: Option<u64>,
+    used: Instant,
+}
+
+/// The open views of a node.
 #[derive(Default)]
-pub(super) struct Views(Mutex<BTreeMap<(GroupId, u64), (SharedView, Instant)>>);
+pub(super) struct Views(Mutex<BTreeMap<(GroupId, u64), OpenView>>);
 
 impl Views {
-    fn get(&self, group: GroupId, id: u64) -> Result<SharedView, Refusal> {
+    /// Returns whether the id is new.
+    fn insert(&self, group: GroupId, id: u64, count: Option<u64>, view: SharedView) -> bool {
+        self.0.lock().insert((group, id), OpenView { view, count, used: Instant::now() }).is_none()
+    }
+
+    /// Without a `count`, any view of that id will do.
+    fn get(&self, group: GroupId, id: u64, count: Option<u64>) -> Result<SharedView, Refusal> {
         let mut views = self.0.lock();
         let lost = || Refusal::NotServed { what: "the records as they were when the transfer began".into() };
-        let (view, used) = views.get_mut(&(group, id)).ok_or_else(lost)?;
-        *used = Instant::now();
-        Ok(view.clone())
+        let open =
+            views.get_mut(&(group, id)).filter(|open| count.is_none() || open.count == count).ok_or_else(lost)?;
+        open.used = Instant::now();
+        Ok(open.view.clone())
     }
 
     /// Drops the unused ones, and those of replicas that must close their store.
     pub(super) fn expire(&self, is_open: impl Fn(GroupId) -> bool) {
-        self.0.lock().retain(|(group, _), (_, used)| used.elapsed() < VIEW_TIMEOUT && is_open(*group));
+        self.0.lock().retain(|(group, _), open| open.used.elapsed() < VIEW_TIMEOUT && is_open(*group));
     }
 }
 
@@ -56,10 +74,12 @@ impl Images {
     pub(super) async fn export(&self, sender: Sender, group: &Group, ask: ImageAsk) -> Result<ImageReply, Refusal> {
         match ask {
             ImageAsk::Probe => group.read(|view| found(group, view)).await,
-            ImageAsk::Open { id, flush } => self.open(sender, group, id, flush).await,
+            ImageAsk::Open { id, flush } => self.open(sender, group, id, flush).await.map(|(found, _)| found),
             ImageAsk::OpenMarked { id, flush, marks, seen } => {
                 group.cluster_level().require(FeatureLevel::HANDOVER)?;
-                let ImageReply::Found { stamp, cluster, now } = self.open(sender, group, id, flush).await? else {
+                let watch = group.watches().watch(Scope::Carried);
+                let (ImageReply::Found { stamp, cluster, now }, view) = self.open(sender, group, id, flush).await?
+                else {
                     return Err(unexpected());
                 };
 
@@ -69,11 +89,16 @@ impl Images {
                     return hold_step(group, ImageStep::Release { id }).await.and(Err(refusal));
                 }
                 let count = group.read_local(|view| handover::mark(view, marks))?;
+                self.views.insert(group.id(), id, Some(count), view);
+                if group.cluster_level() >= FeatureLevel::REFERENCES {
+                    self.rounds.add(group.id(), marks, seen, MarkedView::new(id, count), watch);
+                }
                 Ok(ImageReply::Marked { stamp, cluster, now, count })
             }
             ImageAsk::Renew { id } => {
                 // The view may have been dropped already.
-                let _ = self.views.get(group.id(), id);
+                let _ = self.views.get(group.id(), id, None);
+                self.rounds.renew(id);
                 hold_step(group, ImageStep::Hold { id }).await.map(|()| ImageReply::Done)
             }
             ImageAsk::Close { id, release } => {
@@ -84,16 +109,37 @@ impl Images {
                 Ok(ImageReply::Done)
             }
             ImageAsk::Read { id, part, from, until } => {
-                let view = self.views.get(group.id(), id)?;
+                let view = self.views.get(group.id(), id, None)?;
                 image::read(&*view, &part, &from, &until, PageSize::LARGE).map(ImageReply::Page).map_err(failed)
             }
-            ImageAsk::Summarise { id, part, from } => summarise(self.views.get(group.id(), id)?, &part, from).await,
+            ImageAsk::Summarise { id, part, from } => {
+                summarise(self.views.get(group.id(), id, None)?, &part, from, END).await
+            }
+            ImageAsk::Changes { view, since, whole, part, from } => {
+                let view = self.views.get(group.id(), view.id, Some(view.count))?;
+                let first = patch::first_key(&part);
+                if from < first {
+                    return summarise(view, &part, from, first).await;
+                }
+
+                let plan = |since| self.rounds.read(group, since, |changed| Plan::new(changed, &part, &whole, &from));
+                match since.and_then(plan) {
+                    Some(plan) => patch_or_summarise(view, &part, from, plan).await,
+                    None => summarise(view, &part, from, END).await,
+                }
+            }
             ImageAsk::Fetch { space, chunks } => self.fetch(group, space, &chunks).await.map(ImageReply::Data),
             _ => Err(unexpected()),
         }
     }
 
-    async fn open(&self, sender: Sender, group: &Group, id: u64, flush: bool) -> Result<ImageReply, Refusal> {
+    async fn open(
+        &self,
+        sender: Sender,
+        group: &Group,
+        id: u64,
+        flush: bool,
+    ) -> Result<(ImageReply, SharedView), Refusal> {
         if group.is_frozen() && !group.read_local(intake::is_fenced)? {
             let why = "this cluster is a standby, or is being restored: use its source";
             return Err(Refusal::Invalid { why: why.into() });
@@ -108,7 +154,7 @@ impl Images {
         let stamp = group.read(|_| Ok(group.changed_at())).await?;
         let view = group.local_view()?;
         let cluster = described(group, &*view).map_err(failed)?;
-        let is_new = self.views.0.lock().insert((group.id(), id), (view, Instant::now())).is_none();
+        let is_new = self.views.insert(group.id(), id, None, view.clone());
 
         let leader = &self.copier.site.leader;
         if is_new && sender.user.0 != 0 {
@@ -120,7 +166,7 @@ impl Images {
                 _ => leader.trust_admin.audit.changed("backup started", sender.user, what),
             }
         }
-        Ok(ImageReply::Found { stamp, cluster, now: leader.trust_admin.clock.now() })
+        Ok((ImageReply::Found { stamp, cluster, now: leader.trust_admin.clock.now() }, view))
     }
 
     async fn fetch(&self, group: &Group, space: SpaceId, chunks: &[ChunkId]) -> Result<Vec<Bytes>, Refusal> {
@@ -177,10 +223,23 @@ async fn hold_step(group: &Group, hold: ImageStep) -> Result<(), Refusal> {
     if group.id() == GroupId::SYSTEM { Ok(()) } else { step(group, hold).await.map(drop) }
 }
 
-async fn summarise(view: SharedView, part: &Part, mut from: Bytes) -> Result<ImageReply, Refusal> {
+/// Merged ranges may be mostly unchanged, so they are compared by digests, unless that means reading wide gaps too.
+async fn patch_or_summarise(view: SharedView, part: &Part, from: Bytes, plan: Plan) -> Result<ImageReply, Refusal> {
+    let patch = plan.read(&*view).map_err(failed)?;
+    let records: usize = patch.spans.iter().map(|(_, page)| page.records.len()).sum();
+    if patch.end < END && records > COARSE_RECORDS * patch.spans.len() {
+        let reply = summarise(view, part, from, patch.end.clone()).await?;
+        if matches!(&reply, ImageReply::Summaries(all) if all.last().is_some_and(|(end, _)| *end == patch.end)) {
+            return Ok(reply);
+        }
+    }
+    Ok(ImageReply::Patch(patch))
+}
+
+async fn summarise(view: SharedView, part: &Part, mut from: Bytes, until: Bytes) -> Result<ImageReply, Refusal> {
     let mut summaries = Vec::new();
-    while from < END && summaries.len() < MAX_SUMMARIES {
-        let page = image::read(&*view, part, &from, &END, PageSize::SMALL).map_err(failed)?;
+    while from < until && summaries.len() < MAX_SUMMARIES {
+        let page = image::read(&*view, part, &from, &until, PageSize::SMALL).map_err(failed)?;
         summaries.push((page.end.clone(), Digest::of(&page.records)));
         from = page.end;
         tokio::task::yield_now().await;

@@ -1,6 +1,7 @@
 //! Backups and standbys, on a metadata node. `weft_core::image` decides; this module does the I/O.
 //!
 //! - `export`: serves this cluster's image. `receive`: stages another cluster's.
+//! - `rounds`: the keys that have changed since each standby's last rounds.
 //! - `control`: the requests that start and end an import. `driver`: takes it through its phases.
 //! - `claims`: what this cluster tells a source or a standby, and how it reacts to them.
 //! - `clients`: their leases, locks and maps at a takeover.
@@ -13,6 +14,7 @@ pub(crate) mod control;
 pub(crate) mod driver;
 mod export;
 mod receive;
+mod rounds;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +38,7 @@ use weft_proto::pb::image_server::{self, ImageServer};
 use weft_proto::{pb, status};
 
 use self::export::Views;
+use self::rounds::Rounds;
 use crate::meta::copier::Copier;
 use crate::meta::{Group, Groups};
 use crate::trust::auth;
@@ -53,6 +56,7 @@ pub(crate) struct Images {
     groups: Arc<Groups>,
     copier: Copier,
     views: Arc<Views>,
+    rounds: Arc<Rounds>,
     /// The last site that was found to accept writes too, and when.
     rival: Arc<Mutex<Option<(SiteId, Instant)>>>,
     /// Wakes the driver when the cluster must stop writing.
@@ -68,7 +72,14 @@ struct Sender {
 
 impl Images {
     pub(crate) fn new(groups: Arc<Groups>, copier: Copier) -> Images {
-        Images { groups, copier, views: Arc::default(), rival: Arc::default(), fenced: Arc::default() }
+        Images {
+            groups,
+            copier,
+            views: Arc::default(),
+            rounds: Arc::default(),
+            rival: Arc::default(),
+            fenced: Arc::default(),
+        }
     }
 
     /// The gRPC service.
@@ -79,7 +90,7 @@ impl Images {
     async fn answer(&self, sender: Sender, id: GroupId, ask: ImageAsk) -> Result<ImageReply, Refusal> {
         let group = self.groups.group(id).ok_or_else(|| Refusal::NotServed { what: format!("group {id}") })?;
         group.cluster_level().require(FeatureLevel::BACKUP)?;
-        let is_reading = matches!(ask, ImageAsk::Read { .. } | ImageAsk::Summarise { .. });
+        let is_reading = matches!(ask, ImageAsk::Read { .. } | ImageAsk::Summarise { .. } | ImageAsk::Changes { .. });
         if !is_reading && !group.leading() {
             return Err(Refusal::NotLeader { group: id, leader: group.leader() });
         }
@@ -106,7 +117,9 @@ impl Images {
             | ImageAsk::Referenced { .. }
             | ImageAsk::Find { .. }
             | ImageAsk::Store { .. }
-            | ImageAsk::Stage { .. } => self.receive(&group, ask).await,
+            | ImageAsk::Stage { .. }
+            | ImageAsk::StagePatch { .. }
+            | ImageAsk::Continuity => self.receive(&group, ask).await,
             ask if id == GroupId::SYSTEM => Box::pin(self.control(sender, &group, ask)).await,
             _ => Err(Refusal::Invalid { why: "that request is for the system group".into() }),
         }
@@ -145,7 +158,7 @@ impl Images {
         }
 
         let sent = image::send(self.copier.peers.node(node)?, Envelope::default(), group, ask.encode());
-        if matches!(ask, ImageAsk::Stage { .. }) {
+        if matches!(ask, ImageAsk::Stage { .. } | ImageAsk::StagePatch { .. }) {
             // Its range may remove millions of records. Each of its entries has a timeout, and keep-alives detect a
             // leader that has gone.
             return sent.await;

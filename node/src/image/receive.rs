@@ -1,5 +1,7 @@
 //! Stages another cluster's image in a group.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use weft_core::ids::{ChunkId, PgId, SpaceId};
@@ -55,11 +57,16 @@ impl Images {
                 let chunks = stored.buffer_unordered(UPLOADS).try_collect().await?;
                 step(group, ImageStep::Receive { round, space, chunks }).await.map(|_| ImageReply::Done)
             }
-            ImageAsk::Stage { .. } if self.groups.is_packed() => {
+            ImageAsk::Continuity => Ok(ImageReply::Continuity(group.watches().continuity(self.copier.rng.roll()))),
+            ImageAsk::Stage { .. } | ImageAsk::StagePatch { .. } if self.groups.is_packed() => {
                 Err(Refusal::NoSpace { why: "the metadata disk is full".into() })
             }
             ImageAsk::Stage { round, part, from, until, records } => {
-                here.stage(round, &part, from..until, &records).await.map(|()| ImageReply::Done)
+                here.stage(round, &part, vec![(from..until, records)]).await.map(|()| ImageReply::Done)
+            }
+            ImageAsk::StagePatch { round, part, spans } => {
+                let ranges = spans.into_iter().map(|(start, page)| (start..page.end, page.records)).collect();
+                here.stage(round, &part, ranges).await.map(|()| ImageReply::Done)
             }
             _ => Err(unexpected()),
         }
@@ -109,42 +116,48 @@ impl Here<'_> {
         Ok(ImageReply::Differing(differing))
     }
 
-    async fn stage(
-        &self,
-        round: u64,
-        part: &Part,
-        range: std::ops::Range<Bytes>,
-        mut wanted: &[Record],
-    ) -> Result<(), Refusal> {
-        let mut from = range.start;
-        while from < range.end {
-            let page = self.read(part, &from, &range.end).await?;
-            let (now, later) = wanted.split_at(wanted.partition_point(|(key, _)| *key < page.end));
+    /// Stages what gives each range these records. Small ranges share log entries.
+    async fn stage(&self, round: u64, part: &Part, ranges: Vec<(Range<Bytes>, Vec<Record>)>) -> Result<(), Refusal> {
+        let mut entry = Entry { group: self.group, round, changes: Vec::new(), bytes: 0 };
+        for (range, records) in ranges {
+            let mut wanted = records.as_slice();
+            let mut from = range.start;
+            while from < range.end {
+                let page = self.read(part, &from, &range.end).await?;
+                let (now, later) = wanted.split_at(wanted.partition_point(|(key, _)| *key < page.end));
 
-            for changes in entries(image::differences(&page.records, now)) {
-                step(self.group, ImageStep::Stage { round, changes }).await?;
+                for change in image::differences(&page.records, now) {
+                    entry.push(change).await?;
+                }
+                from = page.end;
+                wanted = later;
             }
-            from = page.end;
-            wanted = later;
         }
-        Ok(())
+        entry.commit().await
     }
 }
 
-/// Divides changes into log entries.
-fn entries(changes: Vec<Difference>) -> Vec<Vec<Difference>> {
-    let mut all: Vec<Vec<Difference>> = Vec::new();
-    let mut bytes = 0;
-    for change in changes {
-        let size = change.0.len() + change.1.as_ref().map_or(0, Bytes::len);
-        match all.last_mut().filter(|last| !PageSize::LARGE.is_reached(last.len(), bytes)) {
-            Some(last) => last.push(change),
-            None => {
-                all.push(vec![change]);
-                bytes = 0;
-            }
-        }
-        bytes += size;
+/// The changes for the next log entry.
+struct Entry<'a> {
+    group: &'a Group,
+    round: u64,
+    changes: Vec<Difference>,
+    bytes: usize,
+}
+
+impl Entry<'_> {
+    async fn push(&mut self, change: Difference) -> Result<(), Refusal> {
+        self.bytes += change.0.len() + change.1.as_ref().map_or(0, Bytes::len);
+        self.changes.push(change);
+        if PageSize::LARGE.is_reached(self.changes.len(), self.bytes) { self.commit().await } else { Ok(()) }
     }
-    all
+
+    async fn commit(&mut self) -> Result<(), Refusal> {
+        self.bytes = 0;
+        let changes = std::mem::take(&mut self.changes);
+        if !changes.is_empty() {
+            step(self.group, ImageStep::Stage { round: self.round, changes }).await?;
+        }
+        Ok(())
+    }
 }

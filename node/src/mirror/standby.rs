@@ -1,13 +1,14 @@
 //! Fetches a standby's images from its source, and serves them there.
 //!
-//! A round compares digests of small pages, and transfers those that differ with the chunks that are missing. It skips
-//! the groups that have not changed since this leader's last round. Each group of the source first proves that it still
-//! has what the standby took from it, by its count of the standby's rounds.
+//! A round fetches the key ranges that have changed since this leader's last one (`baseline`), with the chunks that are
+//! missing. Where the changes are unknown, it compares digests of small pages. Each group of the source first proves
+//! that it still has what the standby took from it, by its count of the standby's rounds.
 //!
 //! Before that, the standby fetches the chunks that it has lost (`audit`, `repair`). While it may lack any, it goes on
 //! applying changes, but does not count as caught up and takes no last round.
 
 mod audit;
+mod baseline;
 #[cfg(test)]
 mod faults;
 mod repair;
@@ -24,6 +25,7 @@ use tokio::time::Instant;
 use weft_core::ids::{GroupId, SiteId};
 use weft_core::image::handover::{Marks, Role, Stance, Takeover};
 use weft_core::image::import::{self, Import, Phase, Supplier};
+use weft_core::image::patch::MarkedView;
 use weft_core::image::{Description, END, ImageAsk, ImageReply, Part, START};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::MirrorPolicy;
@@ -34,6 +36,7 @@ use weft_core::time::Timestamp;
 use weft_proto::image::{Delivery, Export, ImageCalls, Survey};
 
 use self::audit::Audit;
+use self::baseline::{Baseline, Need};
 use self::repair::{Place, Repairer};
 use self::transfer::Transfer;
 use super::Mirrors;
@@ -46,11 +49,13 @@ use crate::site::lead::Act;
 /// The least time between two rounds, and between two records that the source has nothing new.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 const STATUS_INTERVAL_S: u64 = 5;
-/// A round scans the groups that have changed, so the next waits this many times as long as that took.
+/// After a round that has compared pages, the next waits this many times as long as that took.
 const REST_FACTOR: u32 = 3;
 const MAX_REST: Duration = Duration::from_secs(60);
-/// A source of an earlier release keeps no marks, and its stamps can repeat after a start from an older copy.
-const FULL_ROUND_INTERVAL: Duration = Duration::from_secs(600);
+/// How often a round skips no group, since stamps can repeat after a start from an older copy.
+const ALL_GROUPS_INTERVAL: Duration = Duration::from_secs(600);
+/// How often a round compares all pages, as a safety net.
+const FULL_ROUND_INTERVAL: Duration = Duration::from_secs(86_400);
 const ERROR_DELAY: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -60,8 +65,9 @@ pub(crate) struct Standby {
     /// The source that the rest is about.
     site: SiteId,
     link: Option<Link>,
-    /// The source at this leader's last committed round, and that round.
-    applied: Option<(Survey, u64)>,
+    /// This leader's last committed round, and the number of the last that it has begun.
+    applied: Option<(Baseline, u64)>,
+    all_groups_at: Option<Instant>,
     full_round_at: Option<Instant>,
     /// When the next round is due, unless a client has asked for one since `served`.
     due: Option<Instant>,
@@ -77,6 +83,8 @@ struct Source {
     name: String,
     marks_id: u64,
     counts: Mutex<BTreeMap<GroupId, u64>>,
+    /// Those that this round has opened.
+    views: Mutex<BTreeMap<GroupId, MarkedView>>,
 }
 
 #[async_trait::async_trait]
@@ -94,6 +102,7 @@ impl ImageCalls for Source {
         match marked.await {
             Ok(ImageReply::Marked { stamp, cluster, now, count }) => {
                 self.counts.lock().insert(group, count);
+                self.views.lock().insert(group, MarkedView::new(id, count));
                 Ok(ImageReply::Found { stamp, cluster, now })
             }
             Ok(_) => Err(unexpected()),
@@ -201,7 +210,9 @@ impl Standby {
     /// Returns how long it took to find what differs.
     async fn round(&mut self, mirrors: &Arc<Mirrors>, system: &Group, site: SiteId) -> Result<Duration, Refusal> {
         #[cfg(test)]
-        faults::before_round(site).await;
+        if faults::before_round(site).await == faults::Method::Compare {
+            self.applied = None;
+        }
 
         let role = system.read(Role::read).await?;
         let import = role.import.as_ref().ok_or_else(no_import)?;
@@ -230,12 +241,12 @@ impl Standby {
 
         let began = system.now();
         let is_fresh = self.full_round_at.is_some_and(|at| at.elapsed() < FULL_ROUND_INTERVAL);
-        let before =
-            self.applied.clone().filter(|(_, round)| is_fresh && *round == import.round && import.current.is_some());
-        let before = before.map(|(survey, _)| survey);
+        self.applied.take_if(|(_, round)| !is_fresh || *round != import.round || import.current.is_none());
+        let may_skip =
+            self.applied.is_some() && self.all_groups_at.is_some_and(|at| at.elapsed() < ALL_GROUPS_INTERVAL);
 
-        if let Some(before) = before.as_ref().filter(|_| !flush && is_proven)
-            && Survey::take(source).await?.is_same(before)
+        if let Some((before, _)) = self.applied.as_ref().filter(|_| may_skip && !flush && is_proven)
+            && Survey::take(source).await?.is_same(&before.survey)
         {
             let is_stale = |current: Timestamp| current.secs.abs_diff(began.secs) >= STATUS_INTERVAL_S;
             if gaps.is_some() {
@@ -248,11 +259,21 @@ impl Standby {
         }
 
         let export = Export::open(source, mirrors.rng.roll(), flush).await?;
-        let received =
-            export.during(receive(&mirrors.images, system, &export, repairer.as_ref(), before.as_ref())).await;
+        let work = async {
+            let now = Baseline::take(mirrors, system, source, &export).await?;
+            let round = self.begin_round(system, now.survey.cluster.site).await?;
+            let before = self.applied.as_ref().map(|(before, _)| before);
+            let receiver =
+                Receiver { source, export: &export, repairer: repairer.as_ref(), now: &now, before, may_skip };
+            let scan = receiver.run(&mirrors.images, system, round).await?;
+            Ok::<_, Refusal>((now, round, scan))
+        };
+        let received = export.during(Box::pin(work)).await;
         export.close(true).await;
-        let (round, scan) = received?;
+        let (now, round, scan) = received?;
 
+        // If the commit fails, it is unknown which of the two rounds the cluster has.
+        let was_full = self.applied.take().is_none();
         let commit = |mut role: Role| {
             let is_last = plan.is_some() && role.plan() == plan && gaps.is_none();
             let mut known = role.import.take().ok_or_else(no_import)?;
@@ -278,11 +299,29 @@ impl Standby {
         }
 
         self.new_marks = None;
-        self.applied = Some((export.survey().clone(), round));
-        if before.is_none() {
+        self.applied = Some((now, round));
+        if was_full {
             self.full_round_at = Some(Instant::now());
         }
+        if !may_skip {
+            self.all_groups_at = Some(Instant::now());
+        }
         Ok(scan)
+    }
+
+    /// Takes the next round's number. A round that fails applies nothing, so the baseline outlasts it.
+    async fn begin_round(&mut self, system: &Group, site: SiteId) -> Result<u64, Refusal> {
+        let next = |mut known: Import| {
+            require_source(&known, site)?;
+            known.require_receiving(known.round)?;
+            known.round = next_round(system, Some(&known))?;
+            Ok(known)
+        };
+        let round = change(system, next).await?.round;
+
+        let unbroken = self.applied.take().filter(|(_, last)| last + 1 == round);
+        self.applied = unbroken.map(|(before, _)| (before, round));
+        Ok(round)
     }
 
     async fn source(&mut self, mirrors: &Arc<Mirrors>, site: SiteId, marks: &Marks) -> Result<Source, Refusal> {
@@ -293,7 +332,8 @@ impl Standby {
             0 => *self.new_marks.get_or_insert_with(|| mirrors.rng.roll().max(1)),
             id => id,
         };
-        Ok(Source { link, name, marks_id, counts: Mutex::new(marks.counts.iter().copied().collect()) })
+        let counts = Mutex::new(marks.counts.iter().copied().collect());
+        Ok(Source { link, name, marks_id, counts, views: Mutex::default() })
     }
 
     async fn connect(&mut self, mirrors: &Arc<Mirrors>, site: SiteId, name: &str) -> Result<Link, Refusal> {
@@ -360,44 +400,49 @@ async fn note_trouble(system: &Group, why: Option<String>) -> Result<(), Refusal
     change(system, note).await.map(drop)
 }
 
-/// Stages an image in a new round. Returns the round, and the time spent on comparisons.
-async fn receive(
-    images: &Images,
-    system: &Group,
-    export: &Export<'_, Source>,
-    repairer: Option<&Repairer<'_>>,
-    before: Option<&Survey>,
-) -> Result<(u64, Duration), Refusal> {
-    let source = &export.survey().cluster;
-    let next = |mut known: Import| {
-        require_source(&known, source.site)?;
-        known.require_receiving(known.round)?;
-        known.round = next_round(system, Some(&known))?;
-        Ok(known)
-    };
-    let round = change(system, next).await?.round;
-    let layout = images.begin(system, round, source).await?;
-    let delivery = Delivery::new(images, round, layout.clone());
+/// Stages the image of one round.
+struct Receiver<'a> {
+    source: &'a Source,
+    export: &'a Export<'a, Source>,
+    repairer: Option<&'a Repairer<'a>>,
+    now: &'a Baseline,
+    before: Option<&'a Baseline>,
+    /// Whether the groups that report no change are left out.
+    may_skip: bool,
+}
 
-    // With this cluster's volumes too, so that those which the source has removed are removed here.
-    let here = system.read(Description::read).await?.volumes;
-    let gone = here.iter().filter(|volume| source.volumes.binary_search_by_key(&volume.id, |known| known.id).is_err());
-    let mut parts = Part::of_volumes(source.volumes.iter().chain(gone.clone()));
-    parts.push((GroupId::SYSTEM, Part::Cluster));
+impl Receiver<'_> {
+    /// Returns the time spent on comparisons.
+    async fn run(&self, images: &Images, system: &Group, round: u64) -> Result<Duration, Refusal> {
+        let Receiver { source, export, repairer, now, before, may_skip } = *self;
+        let theirs = &now.survey.cluster;
+        let layout = images.begin(system, round, theirs).await?;
+        let delivery = &Delivery::new(images, round, layout.clone());
 
-    let mut scan = Duration::ZERO;
-    for (group, part) in parts {
-        let is_in_space = |volume: &weft_core::site::Volume| volume.space == part.space();
-        if part != Part::Cluster && !source.volumes.iter().any(is_in_space) {
-            delivery.stage(&part, START, END, Vec::new()).await?;
-        } else if gone.clone().any(is_in_space)
-            || !before.is_some_and(|before| export.survey().is_unchanged(before, group))
-        {
-            let place = Place { space: part.space(), group: layout.of(part.space()).0 };
-            scan += Transfer { export, delivery: &delivery, repairer, place, group, part }.run().await?;
+        // With this cluster's volumes too, so that those which the source has removed are removed here.
+        let here = system.read(Description::read).await?.volumes;
+        let gone =
+            here.iter().filter(|volume| theirs.volumes.binary_search_by_key(&volume.id, |known| known.id).is_err());
+        let mut parts = Part::of_volumes(theirs.volumes.iter().chain(gone));
+        parts.push((GroupId::SYSTEM, Part::Cluster));
+
+        let mut scan = Duration::ZERO;
+        for (group, part) in parts {
+            let space = part.space();
+            if part != Part::Cluster && !theirs.volumes.iter().any(|volume| volume.space == space) {
+                delivery.stage(&part, START, END, Vec::new()).await?;
+                continue;
+            }
+
+            let place = Place { space, group: layout.of(space).0 };
+            let need = before.map_or_else(Need::default, |before| now.need(before, space, group, place.group));
+            if !(may_skip && need.is_unchanged) {
+                let view = now.views.get(&group).copied();
+                scan += Transfer { source, export, delivery, repairer, place, group, view, part, need }.run().await?;
+            }
         }
+        Ok(scan)
     }
-    Ok((round, scan))
 }
 
 impl Mirrors {

@@ -9,8 +9,10 @@ use weft_core::ids::{ChunkId, PgId};
 use weft_core::refusal::Refusal;
 use weft_core::site::{MemberState, Pg};
 use weft_core::storage::locator::{Listed, Location, LocatorStep};
+use weft_core::storage::tracking::CleanupTracker;
 
-use super::keeper::{Keeper, scan_pause, trouble_of};
+use super::keeper::{Keeper, PAGE_PAUSE, trouble_of};
+use super::passes::Passes;
 use super::scrub::{in_words, is_referenced};
 use crate::meta::garbage::delete_replicas;
 
@@ -29,6 +31,8 @@ type Placed = BTreeMap<PgId, Vec<ChunkId>>;
 
 impl Keeper {
     pub(super) async fn run_janitor(&self) {
+        let mut passes = Passes::default();
+        let mut tracker = CleanupTracker::new(self.space);
         let mut next_full = Instant::now();
         loop {
             let is_full = Instant::now() >= next_full;
@@ -36,25 +40,30 @@ impl Keeper {
                 next_full = Instant::now() + OUTAGE_INTERVAL;
             }
 
+            match passes.begin(self, &[]) {
+                Some(changed) => tracker.begin(&changed),
+                None => tracker = CleanupTracker::new(self.space),
+            }
+
             let mut locators = 0;
-            let result = self.clean(is_full, &mut locators).await;
+            let result = self.clean(&mut tracker, is_full, &mut locators).await;
             let is_busy = self.storage.spaces.with(self.space, |state| {
                 state.janitor_trouble = trouble_of(&result);
                 state.lost.retain(|chunk, _| is_referenced(&self.group, self.space, *chunk));
                 state.usage.as_ref().is_none_or(|usage| usage.left_bytes > 0)
             });
 
-            tokio::time::sleep(scan_pause(locators, is_busy == Some(true) && result.is_ok())).await;
+            tokio::time::sleep(passes.pause(locators, is_busy == Some(true) && result.is_ok())).await;
         }
     }
 
-    async fn clean(&self, is_full: bool, locators: &mut u64) -> Result<(), Refusal> {
+    async fn clean(&self, tracker: &mut CleanupTracker, is_full: bool, locators: &mut u64) -> Result<(), Refusal> {
         let mut result = Ok(());
-        let mut after = None;
-        while let Some(page) = self.next_locators(&mut after).await? {
+        while let Some(page) = self.group.read_local(|view| tracker.step(view))? {
             *locators += page.len() as u64;
             result = result.and(self.free_replicas(&page, is_full).await);
             result = result.and(self.remove_collected(&page).await);
+            tokio::time::sleep(PAGE_PAUSE).await;
         }
         result
     }

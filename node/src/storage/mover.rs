@@ -12,11 +12,12 @@ use weft_core::machine::{self, ReferencedChunk};
 use weft_core::mirror::copies::Copy;
 use weft_core::namespace::relocate;
 use weft_core::refusal::Refusal;
-use weft_core::storage::cold::Search;
 use weft_core::storage::locator::{self, Location, LocatorStep};
+use weft_core::storage::tracking::{ColdTracker, UsageTracker};
 use weft_core::storage::{StorageUsage, TierRule};
 
-use super::keeper::{Keeper, PAGE_PAUSE, TRANSFERS, scan_pause, trouble_of};
+use super::keeper::{Keeper, PAGE_PAUSE, TRANSFERS, trouble_of};
+use super::passes::Passes;
 use super::tiers::Connection;
 use crate::chunk::index::ChunkKey;
 use crate::meta::copier::Uploader;
@@ -25,8 +26,6 @@ use crate::meta::relocate::move_records;
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// Added for each upload that failed. Each leaves a record for the retention period, so their rate needs a bound.
 const FAILED_UPLOAD_PAUSE: Duration = Duration::from_secs(1);
-/// Reference counts read at a time.
-const COUNT_PAGE: usize = 1024;
 /// Chunks that are moved for one log entry.
 const BATCH: usize = 32;
 
@@ -34,18 +33,28 @@ const BATCH: usize = 32;
 #[derive(Default)]
 struct Count {
     usage: StorageUsage,
-    chunks: u64,
+    /// The records that it read.
+    read: u64,
     cold_bytes: u64,
     misplaced_bytes: u64,
+}
+
+/// What the mover keeps between its passes.
+struct Trackers {
+    passes: Passes,
+    usage: UsageTracker,
+    /// With the rule that it is for.
+    cold: Option<(TierRule, ColdTracker)>,
 }
 
 impl Keeper {
     /// Ends when the space has neither a rule nor locators.
     pub(super) async fn run_mover(&self) {
         let mut directories = self.storage.watch_directory();
+        let mut trackers = Trackers { passes: Passes::default(), usage: UsageTracker::new(self.space), cold: None };
         while self.storage.needs_keeper(&self.group, self.space) != Ok(false) {
             let rule = self.rule();
-            let result = self.run_pass(rule).await;
+            let result = self.run_pass(rule, &mut trackers).await;
             self.update(|state| state.mover_trouble = trouble_of(&result));
 
             let failed = self.storage.spaces.with(self.space, |state| std::mem::take(&mut state.failed_uploads));
@@ -62,66 +71,70 @@ impl Keeper {
     }
 
     /// Returns the pause before the next.
-    async fn run_pass(&self, rule: Option<TierRule>) -> Result<Duration, Refusal> {
-        let count = self.count(rule).await?;
+    async fn run_pass(&self, rule: Option<TierRule>, trackers: &mut Trackers) -> Result<Duration, Refusal> {
+        self.begin_pass(rule, trackers).await?;
+        let count = self.count(rule, trackers).await?;
         if count.misplaced_bytes + count.cold_bytes > 0 {
             let uploader = self.node.copier.open_session(&self.group, self.space).await?;
             let mut moved = Ok(());
             if count.misplaced_bytes > 0 {
                 moved = self.recall_all(rule, &uploader).await;
             }
-            if let Some(rule) = rule.filter(|_| count.cold_bytes > 0) {
-                moved = moved.and(self.upload_all(rule, &uploader).await);
+            if let Some((rule, cold)) = trackers.cold.as_mut().filter(|_| count.cold_bytes > 0) {
+                moved = moved.and(self.upload_all(*rule, cold, &uploader).await);
             }
             moved.and(uploader.end(&self.group).await)?;
         }
-        Ok(scan_pause(count.chunks, count.usage.left_bytes > 0))
+        Ok(trackers.passes.pause(count.read, count.usage.left_bytes > 0))
+    }
+
+    /// Tells the trackers what has changed.
+    async fn begin_pass(&self, rule: Option<TierRule>, trackers: &mut Trackers) -> Result<(), Refusal> {
+        // The records of a new leader may lag behind its log.
+        self.group.read(|_| Ok(())).await?;
+        let volumes = if rule.is_some() { self.volumes()? } else { Vec::new() };
+
+        let changed = trackers.passes.begin(self, &volumes);
+        let kept = trackers.cold.take().filter(|(known, _)| changed.is_some() && Some(*known) == rule);
+        match &changed {
+            Some(changed) => trackers.usage.begin(changed),
+            None => trackers.usage = UsageTracker::new(self.space),
+        }
+
+        let Some(rule) = rule else { return Ok(()) };
+        let mut cold = kept.map_or_else(|| ColdTracker::new(self.space, rule.after_s), |(_, cold)| cold);
+        let now = self.group.stamp();
+        let settled = self.group.settled_now();
+        self.group.read_local(|view| {
+            cold.begin(view, &changed.unwrap_or_default(), &volumes, now, settled);
+            Ok(())
+        })?;
+        trackers.cold = Some((rule, cold));
+        Ok(())
     }
 
     /// Counts where the chunks are and what is left to do, and publishes that.
-    async fn count(&self, rule: Option<TierRule>) -> Result<Count, Refusal> {
-        // The records of a new leader may lag behind its log.
-        self.group.read(|_| Ok(())).await?;
-
+    async fn count(&self, rule: Option<TierRule>, trackers: &mut Trackers) -> Result<Count, Refusal> {
         let mut count = Count::default();
-        let mut tiers = Vec::from_iter(rule.map(|rule| rule.tier));
-        let mut after = None;
-        loop {
-            let page = self.group.read_local(|view| {
-                let chunks = machine::named_chunks(view, self.space, after, COUNT_PAGE)?;
-                let locate = |chunk: ReferencedChunk| Ok((chunk, locator::get(view, self.space, chunk.chunk)?));
-                chunks.into_iter().map(locate).collect::<Result<Vec<_>, _>>()
-            })?;
-            let Some((last, _)) = page.last() else { break };
-            after = Some(last.chunk);
-
-            for (chunk, locator) in page {
-                let bytes = u64::from(chunk.len);
-                count.chunks += 1;
-                let Some(locator) = locator else {
-                    count.usage.local_bytes += bytes;
-                    continue;
-                };
-
-                count.usage.external_bytes += bytes;
-                tiers.extend(locator.location.tier().filter(|tier| !tiers.contains(tier)));
-                if is_misplaced(&locator.location, rule) {
-                    count.misplaced_bytes += bytes;
-                } else if locator.has_replicas {
-                    count.usage.left_bytes += bytes;
-                }
-            }
+        while let Some(read) = self.group.read_local(|view| trackers.usage.step(view))? {
+            count.read += read as u64;
             tokio::time::sleep(PAGE_PAUSE).await;
         }
 
-        if let Some(rule) = rule {
-            let mut search = self.search(rule)?;
-            while let Some(cold) = search.next(self).await? {
-                count.cold_bytes += cold.iter().map(|chunk| u64::from(chunk.len)).sum::<u64>();
-            }
+        while let Some((_, tracker)) = &mut trackers.cold
+            && let Some((cold, read)) = self.group.read_local(|view| tracker.step(view))?
+        {
+            count.read += read as u64;
+            count.cold_bytes += cold.iter().map(|chunk| u64::from(chunk.len)).sum::<u64>();
+            tokio::time::sleep(PAGE_PAUSE).await;
         }
 
-        count.usage.left_bytes += count.cold_bytes + count.misplaced_bytes;
+        let totals = trackers.usage.totals(rule.map(|rule| rule.tier));
+        let tiers = totals.tiers;
+        count.misplaced_bytes = totals.misplaced_bytes;
+        count.usage.local_bytes = totals.local_bytes;
+        count.usage.external_bytes = totals.external_bytes;
+        count.usage.left_bytes = totals.replicated_bytes + count.cold_bytes + count.misplaced_bytes;
         count.usage.rule = rule;
         count.usage.tier = tiers.first().map(|tier| self.storage.tier_name(*tier));
         self.update(|state| {
@@ -136,25 +149,21 @@ impl Keeper {
         Ok(all.into_iter().filter(|(_, space)| *space == self.space).map(|(volume, _)| volume).collect())
     }
 
-    fn search(&self, rule: TierRule) -> Result<ColdChunks, Refusal> {
-        let search = Search::new(self.space, self.group.stamp(), rule.after_s).settled_at(self.group.settled_now());
-        Ok(ColdChunks { search, volumes: self.volumes()?, cursor: Bytes::new() })
-    }
-
     /// A chunk that cannot be read is left for the next pass, and its error is returned at the end.
-    async fn upload_all(&self, rule: TierRule, uploader: &Uploader) -> Result<(), Refusal> {
+    async fn upload_all(&self, rule: TierRule, tracker: &mut ColdTracker, uploader: &Uploader) -> Result<(), Refusal> {
         let connection = self.storage.connect(rule.tier).await?;
         connection.check_marker().await?;
 
         let mut result = Ok(());
-        let mut search = self.search(rule)?;
-        while let Some(cold) = search.next(self).await? {
+        tracker.repeat(self.group.stamp());
+        while let Some((cold, _)) = self.group.read_local(|view| tracker.step(view))? {
             for batch in cold.chunks(BATCH) {
                 if self.rule() != Some(rule) || result.as_ref().is_err_and(Refusal::is_offline) {
                     return result;
                 }
                 result = self.upload_batch(batch, &connection, uploader).await?.and(result);
             }
+            tokio::time::sleep(PAGE_PAUSE).await;
         }
         result
     }
@@ -290,25 +299,4 @@ impl Keeper {
 
 fn is_misplaced(location: &Location, rule: Option<TierRule>) -> bool {
     location.tier().is_some_and(|tier| rule.is_none_or(|rule| rule.tier != tier))
-}
-
-/// A search through all volumes of a space.
-struct ColdChunks {
-    search: Search,
-    volumes: Vec<VolumeId>,
-    cursor: Bytes,
-}
-
-impl ColdChunks {
-    async fn next(&mut self, keeper: &Keeper) -> Result<Option<Vec<ReferencedChunk>>, Refusal> {
-        let Some(volume) = self.volumes.last().copied() else { return Ok(None) };
-        tokio::time::sleep(PAGE_PAUSE).await;
-
-        let (cold, next) = keeper.group.read_local(|view| self.search.page(view, volume, &self.cursor))?;
-        if next.is_none() {
-            self.volumes.pop();
-        }
-        self.cursor = next.unwrap_or_default();
-        Ok(Some(cold))
-    }
 }

@@ -10,11 +10,13 @@ use futures::{StreamExt, TryStreamExt};
 use weft_core::ids::{ChunkId, SpaceId};
 use weft_core::machine::{self, ChunkState, ReferencedChunk};
 use weft_core::refusal::Refusal;
+use weft_core::storage::cold::MIN_BYTES;
 use weft_core::storage::locator::{self, Listed, Location};
 use weft_core::storage::{Checked, Fault, StorageAsk, TierId};
 
 use super::Storage;
 use super::keeper::{Keeper, Keepers};
+use super::mismatches::Mismatches;
 use super::tiers::Connection;
 use crate::chunk::index::ChunkKey;
 use crate::meta::Group;
@@ -95,15 +97,16 @@ impl Keeper {
         let connection = self.storage.connect(tier).await?;
         connection.check_marker().await?;
 
-        // A listing is in no order, and may be larger than memory. Equal sums show that it has every object.
-        let mut difference = 0u64;
+        // A listing is in no order, and may be larger than memory.
+        let bytes = self.storage.spaces.with(self.space, |state| Some(state.usage.as_ref()?.external_bytes)).flatten();
+        let mut mismatches = Mismatches::for_objects(bytes.unwrap_or(u64::MAX) / u64::from(MIN_BYTES));
         let mut objects = 1;
         let mut names = connection.store.list(&tier.directory(self.storage.identity.site, self.space));
         while let Some(name) = connection.require(names.try_next()).await? {
             let Some((chunk, copy)) = TierId::parse_object(&name) else { continue };
             let locator = self.group.read_local(|view| locator::get(view, self.space, chunk))?;
             match locator.filter(|locator| locator::names(locator, copy)) {
-                Some(_) => difference = difference.wrapping_add(hash(chunk)),
+                Some(_) => mismatches.note_listed(chunk),
                 None => self.delete_if_orphan(&connection, chunk, copy).await?,
             }
             objects += 1;
@@ -112,18 +115,17 @@ impl Keeper {
         let is_in_tier = |listed: &Listed| listed.locator.location.tier() == Some(tier);
         let mut after = None;
         while let Some(page) = self.next_locators(&mut after).await? {
-            difference =
-                page.into_iter().filter(is_in_tier).fold(difference, |sum, one| sum.wrapping_sub(hash(one.chunk)));
+            page.into_iter().filter(is_in_tier).for_each(|one| mismatches.note_expected(one.chunk));
         }
 
         let lost = self.storage.spaces.with(self.space, |state| state.lost.clone()).unwrap_or_default();
         let is_sampled = |one: &Listed| lost.contains_key(&one.chunk) || self.storage.rng.roll() % objects < SAMPLES;
         while let Some(page) = self.next_locators(&mut after).await? {
-            let (sampled, others): (Vec<_>, Vec<_>) = page.into_iter().filter(is_in_tier).partition(is_sampled);
+            let (sampled, mut others): (Vec<_>, Vec<_>) = page.into_iter().filter(is_in_tier).partition(is_sampled);
             self.storage.check(&self.group, self.space, &sampled, true).await?;
-            if difference != 0 {
-                self.storage.check(&self.group, self.space, &others, false).await?;
-            }
+
+            others.retain(|one| mismatches.may_be_missing(one.chunk));
+            self.storage.check(&self.group, self.space, &others, false).await?;
         }
         Ok(())
     }
@@ -151,10 +153,6 @@ impl Keeper {
 
         Ok(self.node.copier.read(ChunkKey { pg, space, chunk }, len).await.is_err())
     }
-}
-
-fn hash(chunk: ChunkId) -> u64 {
-    locator::digest(&[chunk.client.0.to_be_bytes(), chunk.counter.to_be_bytes()].concat())
 }
 
 impl Storage {

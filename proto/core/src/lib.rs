@@ -9,6 +9,7 @@
 pub mod access;
 #[doc(hidden)]
 pub mod broken;
+pub mod changed;
 pub mod checksum;
 pub mod codec;
 mod deprecated;

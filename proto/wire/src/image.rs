@@ -308,6 +308,15 @@ impl<'a, C: ImageCalls> Delivery<'a, C> {
         }
     }
 
+    /// Stages the ranges of a patch. The chunks that it counts must be stored.
+    pub async fn stage_patch(&self, part: &Part, mut spans: Vec<(Bytes, Page)>) -> Result<(), C::Error> {
+        for (_, page) in &mut spans {
+            self.layout.place(&mut page.records);
+        }
+        let ask = ImageAsk::StagePatch { round: self.round, part: part.clone(), spans };
+        self.calls.call(self.layout.of(part.space()).0, ask).await.map(drop)
+    }
+
     /// Stages a page, which is all records in `from..until`. The chunks that it counts must be stored.
     pub async fn stage(
         &self,

@@ -2,8 +2,8 @@
 //!
 //! Each round checks the chunks that the servers know to be damaged. No server knows of a chunk that all of them lack,
 //! as after `weft cluster accept-chunk-loss`, so a *walk* compares all referenced chunks with their listings. One
-//! begins with a new leader, a change of the placement groups, a command, and every hour. Each round advances it for a
-//! moment. A round that a command waits for finishes it, unless an earlier one has covered the present placement.
+//! begins with a new leader, a change of the placement groups, a command, and as a routine. Each round advances it for
+//! a moment. A round that a command waits for finishes it, unless an earlier one has covered the present placement.
 //!
 //! A walk ends with the objects that a former source has in tiers. Stores charge for each lookup, so once all were found,
 //! the walks of the next day leave them out, except after a command.
@@ -21,7 +21,10 @@ use weft_core::time::Timestamp;
 
 use super::repair::{Medium, Page, Place, Repairer, unchecked};
 
+/// Routine walks begin this far apart, plus a multiple of the time that the last one has worked.
 const WALK_INTERVAL: Duration = Duration::from_secs(3600);
+const REST_FACTOR: u32 = 100;
+const MAX_REST: Duration = Duration::from_secs(7 * 86_400);
 const OBJECTS_INTERVAL: Duration = Duration::from_secs(86_400);
 /// How long a round advances a walk: as a routine, and while chunks may be lost.
 const SLICE: Duration = Duration::from_secs(1);
@@ -90,7 +93,10 @@ impl Audit {
                 }
                 self.begin(placement.clone(), &places(repairer).await?);
             }
+
+            let stepped = Instant::now();
             self.step(repairer).await?;
+            self.due = self.due.map(|due| (due + stepped.elapsed() * REST_FACTOR).min(stepped + MAX_REST));
         }
     }
 

@@ -29,14 +29,25 @@ pub(super) enum Fault {
 pub(super) enum Entry {
     Chunk,
     Record,
+    Span,
     Summary,
     Volume,
+}
+
+/// How a round finds what differs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Method {
+    Patch,
+    /// As under a new leader.
+    Compare,
 }
 
 /// What happened in a round.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Trace {
     pub(super) calls: usize,
+    /// The pages that the source has summarised.
+    pub(super) summaries: usize,
     pub(super) omitted: Option<Entry>,
 }
 
@@ -45,6 +56,7 @@ struct Hook {
     arrivals: mpsc::UnboundedSender<oneshot::Sender<()>>,
     /// The call that fails, from 0, and how.
     fault: Option<(usize, Fault)>,
+    method: Method,
     trace: Trace,
 }
 
@@ -58,8 +70,14 @@ pub(super) struct Rounds {
 impl Rounds {
     pub(super) fn hold(source: SiteId) -> Rounds {
         let (sender, arrivals) = mpsc::unbounded_channel();
-        HOOKS.lock().insert(source, Hook { arrivals: sender, fault: None, trace: Trace::default() });
+        HOOKS
+            .lock()
+            .insert(source, Hook { arrivals: sender, fault: None, method: Method::Patch, trace: Trace::default() });
         Rounds { source, arrivals, waiting: None }
+    }
+
+    pub(super) fn set_method(&self, method: Method) {
+        with_hook(self.source, |hook| hook.method = method);
     }
 
     /// Runs one round. It has failed or has been applied on return, because the next one is waiting by then.
@@ -86,11 +104,12 @@ impl Drop for Rounds {
 }
 
 /// Waits until the test releases the round.
-pub(super) async fn before_round(source: SiteId) {
+pub(super) async fn before_round(source: SiteId) -> Method {
     let (release, released) = oneshot::channel();
     if with_hook(source, |hook| hook.arrivals.send(release).is_ok()) == Some(true) {
         let _ = released.await;
     }
+    with_hook(source, |hook| hook.method).unwrap_or(Method::Patch)
 }
 
 /// Makes a call, with the fault that is due.
@@ -110,11 +129,16 @@ pub(super) async fn inject(
     }
 
     let mut reply = call.await?;
+    if let ImageReply::Summaries(all) = &reply {
+        with_hook(source, |hook| hook.trace.summaries += all.len());
+    }
+
     let omitted = match (fault, &mut reply) {
         (None, _) => return Ok(reply),
         (Some(Fault::LostReply), _) => return Err(injected()),
         (Some(fault), ImageReply::Data(all)) => omit(all, fault).then_some(Entry::Chunk),
         (Some(fault), ImageReply::Page(page)) => omit(&mut page.records, fault).then_some(Entry::Record),
+        (Some(fault), ImageReply::Patch(patch)) => omit(&mut patch.spans, fault).then_some(Entry::Span),
         (Some(fault), ImageReply::Summaries(all)) => omit(all, fault).then_some(Entry::Summary),
         (
             Some(fault),

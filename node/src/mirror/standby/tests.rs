@@ -22,7 +22,7 @@ use weft_core::limits::MAX_XATTR_VALUE;
 use weft_proto::link::Tcp;
 
 use self::support::{PATIENCE, PATIENT_SETTINGS, capture_logs, free_port, until};
-use super::faults::{Entry, Fault, Rounds, Trace};
+use super::faults::{Entry, Fault, Method, Rounds, Trace};
 use crate::chunk::index::MemoryIndexes;
 use crate::disk::MemDisk;
 use crate::env::NodeEnv;
@@ -261,14 +261,23 @@ async fn a_round_that_meets_a_fault_is_applied_whole_or_not_at_all() {
     pair.unrequested_round(DIRS[0], Fault::OmitFirst).boxed_local().await;
     pair.unrequested_round(DIRS[1], Fault::OmitLast).boxed_local().await;
 
+    // Only the first tables of the cluster state are compared, also after a round that failed late.
+    assert!(pair.catch_up().await);
+    let (_, sound) = pair.round(None).boxed_local().await;
+    let (is_complete, _) = pair.round(Some((sound.calls / 2, Fault::Error))).boxed_local().await;
+    let (_, next) = pair.round(None).boxed_local().await;
+    assert!(!is_complete && sound.summaries <= 1 && next.summaries <= 1, "{sound:?}, then {next:?}");
+
     let mut omitted = BTreeSet::new();
     for fault in [Fault::Error, Fault::LostReply, Fault::OmitFirst, Fault::OmitLast, Fault::OmitLastButOne] {
+        let is_patched = matches!(fault, Fault::LostReply | Fault::OmitFirst);
+        pair.rounds.set_method(if is_patched { Method::Patch } else { Method::Compare });
         for call in 0.. {
             let (is_complete, trace) = pair.round(Some((call, fault))).boxed_local().await;
             if is_complete && trace.calls <= call {
                 break;
             }
-            let lacks_data = matches!(trace.omitted, Some(Entry::Chunk | Entry::Record));
+            let lacks_data = matches!(trace.omitted, Some(Entry::Chunk | Entry::Record | Entry::Span));
             assert!(!is_complete || !lacks_data, "{fault:?} at call {call} went unnoticed");
             omitted.extend(trace.omitted);
 
@@ -278,7 +287,7 @@ async fn a_round_that_meets_a_fault_is_applied_whole_or_not_at_all() {
             }
         }
     }
-    assert_eq!(omitted, BTreeSet::from([Entry::Chunk, Entry::Record, Entry::Summary, Entry::Volume]));
+    assert_eq!(omitted, BTreeSet::from([Entry::Chunk, Entry::Record, Entry::Span, Entry::Summary, Entry::Volume]));
 
     pair.standby.stop().boxed_local().await;
     pair.source.stop().boxed_local().await;

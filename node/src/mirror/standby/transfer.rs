@@ -1,4 +1,4 @@
-//! Transfers one part of an image: the pages whose digests differ, and the chunks that are missing.
+//! Transfers one part of an image: its changed ranges or the pages whose digests differ, and the missing chunks.
 
 use std::time::Duration;
 
@@ -6,11 +6,13 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use tokio::time::Instant;
 use weft_core::ids::GroupId;
-use weft_core::image::{self, Digest, END, Part, Record, START};
+use weft_core::image::patch::{MarkedView, Patch};
+use weft_core::image::{self, Digest, END, ImageAsk, ImageReply, Part, Record, START};
 use weft_core::refusal::Refusal;
-use weft_proto::image::{Delivery, Export, batches};
+use weft_proto::image::{Delivery, Export, batches, unexpected};
 
 use super::Source;
+use super::baseline::Need;
 use super::repair::{Place, Repairer};
 use crate::image::Images;
 
@@ -22,13 +24,17 @@ type Summary = (Bytes, [u8; 16]);
 
 /// The transfer of one part.
 pub(super) struct Transfer<'a> {
+    pub(super) source: &'a Source,
     pub(super) export: &'a Export<'a, Source>,
     pub(super) delivery: &'a Delivery<'a, Images>,
     pub(super) repairer: Option<&'a Repairer<'a>>,
     pub(super) place: Place,
     /// The source's.
     pub(super) group: GroupId,
+    /// `None` if some node does not know patches.
+    pub(super) view: Option<MarkedView>,
     pub(super) part: Part,
+    pub(super) need: Need,
 }
 
 impl Transfer<'_> {
@@ -38,7 +44,14 @@ impl Transfer<'_> {
         let mut from = START;
         while from < END {
             let began = Instant::now();
-            let summaries = self.export.summarise(self.group, &self.part, &from).await?;
+            let summaries = match self.next(&from).await? {
+                ImageReply::Summaries(all) if all.last().is_some_and(|(end, _)| *end > from) => all,
+                ImageReply::Patch(patch) => {
+                    from = self.stage_patch(&from, patch).await?;
+                    continue;
+                }
+                _ => return Err(unexpected()),
+            };
             let differing = self.delivery.compare(&self.part, &from, summaries.clone()).await?;
             scan += began.elapsed();
 
@@ -57,28 +70,62 @@ impl Transfer<'_> {
         Ok(scan)
     }
 
+    /// A patch, or summaries.
+    async fn next(&self, from: &Bytes) -> Result<ImageReply, Refusal> {
+        let Some(view) = self.view else {
+            return self.export.summarise(self.group, &self.part, from).await.map(ImageReply::Summaries);
+        };
+
+        let whole = self.need.whole.clone();
+        let ask =
+            ImageAsk::Changes { view, since: self.need.since, whole, part: self.part.clone(), from: from.clone() };
+        self.source.ask(self.group, &ask).await
+    }
+
+    /// Returns its end.
+    async fn stage_patch(&self, from: &Bytes, patch: Patch) -> Result<Bytes, Refusal> {
+        if !patch.is_intact(from) {
+            return Err(wrong_digest());
+        }
+
+        if !patch.spans.is_empty() {
+            self.copy_chunks(&patch.records()).await?;
+            self.delivery.stage_patch(&self.part, patch.spans).await?;
+        }
+        Ok(patch.end)
+    }
+
     async fn copy(&self, mut from: Bytes, until: &Bytes, mut verifier: Verifier<'_>) -> Result<(), Refusal> {
-        let space = self.part.space();
         while from < *until {
             let page = self.export.read(self.group, &self.part, &from, until).await?;
             verifier.check(&page.records, &page.end)?;
-            if let Some(repairer) = self.repairer {
-                let repaired = Box::pin(repairer.repair_reused(self.place, &page.records)).await;
-                repaired.map_err(|why| Refusal::Unknown { why })?;
-            }
-            let missing = self.delivery.missing(space, image::chunks_in(&page.records)).await?;
 
-            let copy = |batch: Vec<_>| async move {
-                let chunks = self.export.fetch(self.group, space, &batch).await?;
-                self.delivery.store(space, chunks).await
-            };
-            futures::stream::iter(batches(&missing)).map(copy).buffer_unordered(FETCHES).try_collect::<()>().await?;
-
+            self.copy_chunks(&page.records).await?;
             self.delivery.stage(&self.part, from, page.end.clone(), page.records).await?;
             from = page.end;
         }
         Ok(())
     }
+
+    /// Makes sure that the chunks are here whose reference counts are among `records`.
+    async fn copy_chunks(&self, records: &[Record]) -> Result<(), Refusal> {
+        if let Some(repairer) = self.repairer {
+            let repaired = Box::pin(repairer.repair_reused(self.place, records)).await;
+            repaired.map_err(|why| Refusal::Unknown { why })?;
+        }
+
+        let space = self.part.space();
+        let missing = self.delivery.missing(space, image::chunks_in(records)).await?;
+        let copy = |batch: Vec<_>| async move {
+            let chunks = self.export.fetch(self.group, space, &batch).await?;
+            self.delivery.store(space, chunks).await
+        };
+        futures::stream::iter(batches(&missing)).map(copy).buffer_unordered(FETCHES).try_collect().await
+    }
+}
+
+fn wrong_digest() -> Refusal {
+    Refusal::Unknown { why: "the source sent records that do not match their digest".into() }
 }
 
 /// Checks the records of consecutive small pages against their digests, because staging removes a record that a page
@@ -105,7 +152,7 @@ impl<'a> Verifier<'a> {
             let (within, beyond) = records.split_at(records.partition_point(|(key, _)| key < end));
             self.digest.add(within);
             if std::mem::take(&mut self.digest).finish() != *expected {
-                return Err(Refusal::Unknown { why: "the source sent records that do not match their digest".into() });
+                return Err(wrong_digest());
             }
             records = beyond;
             self.pending = later;

@@ -4,12 +4,15 @@ use super::wire::{code_enum, code_struct};
 use crate::image::handover::{Claim, Handover, Lineage, Marks, Role, Stance, Takeover};
 use crate::image::import::{Import, Phase, Supplier};
 use crate::image::intake::{ImageStep, Intake, Stage};
+use crate::image::patch::{MarkedView, Patch};
 use crate::image::{Description, ImageAsk, ImageReply, Layout, Page, Part};
 use crate::machine::ReferencedChunk;
 
 code_enum!(Part { 1 => Cluster, 2 => Space { space, volumes } });
 code_struct!(Description { site, name, level, has_users, volumes });
 code_struct!(Page { records, end });
+code_struct!(Patch { spans, end, digest });
+code_struct!(MarkedView { id, count });
 code_struct!(Layout { spaces });
 code_struct!(ReferencedChunk { chunk, pg, len });
 
@@ -83,6 +86,9 @@ code_enum!(ImageAsk {
     52 => FollowWithLoss { site },
     53 => Contact { site },
     54 => Exchange { site, claim },
+    55 => Changes { view, since, whole, part, from },
+    56 => StagePatch { round, part, spans },
+    57 => Continuity,
 });
 code_enum!(ImageReply {
     1 => Done,
@@ -98,4 +104,6 @@ code_enum!(ImageReply {
     11 => Marked { stamp, cluster, now, count },
     12 => Claim(claim),
     13 => Counted(chunks),
+    14 => Patch(patch),
+    15 => Continuity(number),
 });

@@ -4,10 +4,11 @@ use bytes::Bytes;
 
 use super::handover::{Claim, Takeover};
 use super::import::Import;
+use super::patch::{MarkedView, Patch};
 use super::replicas::Counted;
 use super::{Description, Layout, Page, Part, Record};
 use crate::codec::{self, CodecError};
-use crate::ids::{ChunkId, SiteId, SpaceId};
+use crate::ids::{ChunkId, SiteId, SpaceId, VolumeId};
 use crate::image::intake::ImageStep;
 use crate::time::Timestamp;
 
@@ -82,6 +83,13 @@ pub enum ImageAsk {
     Referenced { space: SpaceId, after: Option<ChunkId> },
     /// For any group, from feature level 11: [`super::replicas::find`]. `Counted`.
     Find { space: SpaceId, chunks: Vec<ChunkId> },
+    /// For any group, from feature level 12: the next records of `view` that may differ from those of `since`, or belong
+    /// to the volumes in `whole`. `Patch`, or `Summaries` where the changes are unknown.
+    Changes { view: MarkedView, since: Option<MarkedView>, whole: Vec<VolumeId>, part: Part, from: Bytes },
+    /// For any group, from feature level 12: `Stage` for each range of a [`Patch`]. `Done`.
+    StagePatch { round: u64, part: Part, spans: Vec<(Bytes, Page)> },
+    /// For any group, from feature level 12. `Continuity`.
+    Continuity,
 }
 
 /// The reply to an [`ImageAsk`].
@@ -115,14 +123,19 @@ pub enum ImageReply {
     Claim(Option<Claim>),
     /// Chunks that should have replicas.
     Counted(Vec<Counted>),
+    /// Changed records.
+    Patch(Patch),
+    /// A random number. If two replies have the same, the group has lost no entry between them.
+    Continuity(u64),
 }
 
 impl ImageAsk {
     /// Whether it only reads an image, as a standby may.
     pub fn is_export(&self) -> bool {
-        use ImageAsk::{Close, Fetch, Open, OpenMarked, Probe, Read, Renew, Summarise};
+        use ImageAsk::{Changes, Close, Fetch, Open, OpenMarked, Probe, Read, Renew, Summarise};
         let is_opening = matches!(self, Probe | Open { .. } | OpenMarked { .. });
-        is_opening || matches!(self, Renew { .. } | Close { .. } | Read { .. } | Summarise { .. } | Fetch { .. })
+        let is_reading = matches!(self, Read { .. } | Summarise { .. } | Changes { .. } | Fetch { .. });
+        is_opening || is_reading || matches!(self, Renew { .. } | Close { .. })
     }
 
     /// Its form on the wire.

@@ -15,6 +15,7 @@ pub mod import;
 pub mod intake;
 mod layout;
 mod message;
+pub mod patch;
 mod portable;
 pub mod replicas;
 
@@ -187,7 +188,17 @@ impl PageSize {
 /// # Errors
 /// The store failed, or a record does not decode.
 pub fn read(view: &dyn View, part: &Part, from: &Bytes, until: &Bytes, size: PageSize) -> Result<Page, ViewError> {
-    let mut page = first_records(view, &part.ranges(), from, until, size)?;
+    read_ranges(view, &part.ranges(), from, until, size)
+}
+
+fn read_ranges(
+    view: &dyn View,
+    ranges: &[KeyRange],
+    from: &Bytes,
+    until: &Bytes,
+    size: PageSize,
+) -> Result<Page, ViewError> {
+    let mut page = first_records(view, ranges, from, until, size)?;
 
     let mut records = Vec::with_capacity(page.records.len());
     for (key, value) in page.records {

@@ -23,7 +23,7 @@ use crate::view::{Overlay, View, ViewError};
 /// Smaller chunks stay on their replicas: a store charges for each object and request.
 pub const MIN_BYTES: u32 = 64 << 10;
 /// The most chunks that are remembered until their other references turn up. Further ones wait for a later search.
-const MAX_SHARED: usize = 1 << 20;
+pub(super) const MAX_SHARED: usize = 1 << 20;
 
 /// One search of the volumes of a space.
 #[derive(Debug)]
@@ -76,12 +76,22 @@ impl Search {
     }
 
     /// A use after the settled time has an age of zero.
-    fn is_cold(&self, used: Timestamp) -> bool {
+    pub(super) fn is_cold(&self, used: Timestamp) -> bool {
         used.min(self.settled).after(self.after) <= self.settled
     }
 
+    /// The settled time at which a use is old enough.
+    pub(super) fn cold_at(&self, used: Timestamp) -> Timestamp {
+        used.after(self.after)
+    }
+
     /// `None` for an extent that is being deleted.
-    fn last_use(&self, view: &dyn View, volume: VolumeId, record: &Bytes) -> Result<Option<Timestamp>, ViewError> {
+    pub(super) fn last_use(
+        &self,
+        view: &dyn View,
+        volume: VolumeId,
+        record: &Bytes,
+    ) -> Result<Option<Timestamp>, ViewError> {
         if keys::is_past_extent(record) {
             // An old version was written before the first snapshot that sees it.
             let Some(value) = view.get(record)? else { return Ok(None) };

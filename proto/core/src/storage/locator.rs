@@ -99,6 +99,12 @@ pub struct Listed {
 }
 
 impl Listed {
+    pub(super) fn read(view: &dyn View, key: &[u8], value: &[u8]) -> Result<Listed, ViewError> {
+        let (space, chunk) = keys::space_chunk(key).map_err(|error| damaged(key, &error))?;
+        let locator = codec::decode(value).map_err(|error| damaged(key, &error))?;
+        Ok(Listed { chunk, locator, state: chunk_state(view, space, chunk)? })
+    }
+
     /// The placement group and the length of a referenced chunk.
     pub fn referenced(&self) -> Option<(PgId, u32)> {
         match self.state {
@@ -177,9 +183,7 @@ pub fn list(view: &dyn View, space: SpaceId, after: Option<ChunkId>, limit: usiz
             return Ok(ControlFlow::Break(()));
         }
 
-        let (_, chunk) = keys::space_chunk(key).map_err(|error| damaged(key, &error))?;
-        let locator = codec::decode(value).map_err(|error| damaged(key, &error))?;
-        found.push(Listed { chunk, locator, state: chunk_state(view, space, chunk)? });
+        found.push(Listed::read(view, key, value)?);
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(found)

@@ -15,6 +15,7 @@ mod removed;
 pub mod subscriptions;
 mod succession;
 mod tiers;
+pub mod tracking;
 pub mod unneeded;
 
 pub use self::enrolment::Invitation;

@@ -23,5 +23,6 @@ mod sessions;
 mod snapshots;
 mod spaces;
 mod tiers;
+mod tracking;
 mod volumes;
 mod write_leases;
