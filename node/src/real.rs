@@ -17,7 +17,7 @@ use tokio::net::UdpSocket;
 use weft_core::time::Timestamp;
 use weft_proto::link::Tcp;
 
-use crate::chunk::index::SledIndexes;
+use crate::chunk::index::GrowingIndexes;
 pub use crate::deprecated::real::*;
 use crate::disk::RealDisk;
 use crate::env::{Clock, DatagramSocket, Datagrams, NodeEnv, Received, Rng};
@@ -45,12 +45,20 @@ pub fn open(settings: &Settings) -> Result<(NodeEnv, DataDirLock), DataDirError>
     let hot = ((settings.records.hot_mib as usize) << 20) / 4;
     let records: Arc<dyn RecordStores> = match settings.record_store {
         RecordStoreKind::Fjall => {
-            Arc::new(FjallRecords::new(cache, hot).with_memtable_bytes(settings.records.write_buffer_bytes()))
+            let cores = weft_proto::resources::Resources::get().cores_for(settings.threads);
+            let stores = FjallRecords::new(cache, hot).with_cores(cores);
+            Arc::new(stores.with_memtable_bytes(settings.records.write_buffer_bytes()))
         }
         RecordStoreKind::Sled => Arc::new(SledRecords::new(cache, hot)),
         RecordStoreKind::Memory => Arc::new(MemoryRecords::new()),
     };
-    let indexes = Arc::new(SledIndexes::new(disk.root(), settings.chunks.index_cache_mib << 20));
+    let index_cache = settings.chunks.index_cache_mib << 20;
+    let index_dir = &settings.chunks.index_dir;
+    let is_apart = !index_dir.as_os_str().is_empty() && !index_dir.canonicalize().is_ok_and(|dir| dir == disk.root());
+    let indexes = Arc::new(match is_apart {
+        true => GrowingIndexes::apart(index_dir, index_cache)?,
+        false => GrowingIndexes::new(disk.root(), index_cache),
+    });
     let env = NodeEnv {
         clock: Arc::new(RealClock),
         dice: Arc::new(SystemRng),

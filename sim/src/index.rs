@@ -1,17 +1,25 @@
 //! A chunk index that a crash damages like an on-disk database: it comes back some batches old, with holes, or empty.
-//! The product must detect this and rebuild the missing entries from the segments.
+//! The product must detect this and rebuild the missing entries from the segments. An index with a manifest comes back
+//! as it was at its last commit, perhaps with a damaged manifest, or empty.
 
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rand::Rng;
 use rand::rngs::SmallRng;
 use weft_core::ids::{ChunkId, PgId, SpaceId};
 use weft_node::chunk::index::memory::MemoryIndex;
-use weft_node::chunk::index::{ChunkIndex, ChunkIndexes, ChunkKey, ChunkLocation, IndexError, SegmentCheckpoint};
+use weft_node::chunk::index::{
+    ChunkIndex, ChunkIndexes, ChunkKey, ChunkLocation, IndexError, ManifestPage, SegmentCheckpoint,
+};
 
 /// Maximum batches kept in the undo log since the last persist; older ones count as durable.
 const MAX_BATCHES: usize = 10_000;
+/// A store gets a manifest at either size, so that most runs have both kinds of start.
+const LARGE_SEGMENTS: usize = 6;
+const LARGE_CHUNKS: u64 = 32;
 
 /// One node's index. Clones share it: keep one across the node's crashes.
 #[derive(Clone, Default)]
@@ -38,6 +46,21 @@ impl SimIndexes {
     /// Simulates a power loss. Call while the node is down.
     pub fn crash(&self, rng: &mut SmallRng) -> Damage {
         let old = locked(&self.0).clone();
+        if let Some(mut commit) = locked(&old.durable).clone() {
+            let page = commit.pages.keys().nth(rng.random_range(0..commit.pages.len().max(1))).copied().unwrap_or(0);
+            match rng.random_range(0..20) {
+                0 => drop(commit.pages.remove(&page)),
+                1 => commit.pages.get_mut(&page).into_iter().for_each(|bytes| bytes[7] ^= 1),
+                2 => {
+                    self.clear();
+                    return Damage::Empty;
+                }
+                _ => {}
+            }
+            *locked(&self.0) = commit.reopen();
+            return Damage::Stale;
+        }
+
         let undo = std::mem::take(&mut *locked(&old.undo));
         let keep = rng.random_range(0..=undo.len());
         let mut damage = if keep == undo.len() { Damage::None } else { Damage::Stale };
@@ -60,14 +83,20 @@ impl SimIndexes {
             }
             _ => {}
         }
-        *locked(&self.0) = Arc::new(SimIndex { now: left, undo: Mutex::default() });
+        *locked(&self.0) = Arc::new(SimIndex { now: left, ..SimIndex::default() });
         damage
     }
 
     /// Replaces the index with a copy of another. Call while this index's node is down.
     pub fn copy_from(&self, other: &SimIndexes) {
-        let now = locked(&other.0).now.clone();
-        *locked(&self.0) = Arc::new(SimIndex { now, undo: Mutex::default() });
+        let other = locked(&other.0).clone();
+        let durable = Mutex::new(locked(&other.durable).clone());
+        *locked(&self.0) = Arc::new(SimIndex { now: other.now.clone(), durable, ..SimIndex::default() });
+    }
+
+    /// Makes `persist` fail, as on a full disk, or work again.
+    pub fn set_full(&self, is_full: bool) {
+        locked(&self.0).is_full.store(is_full, Ordering::Relaxed);
     }
 
     /// Erases the index. Call while the node is down.
@@ -79,7 +108,13 @@ impl SimIndexes {
 #[async_trait::async_trait]
 impl ChunkIndexes for SimIndexes {
     async fn open(&self, _: &Path) -> Result<Arc<dyn ChunkIndex>, IndexError> {
-        Ok(locked(&self.0).clone())
+        let mut index = locked(&self.0);
+        let durable = locked(&index.durable).clone();
+        match durable {
+            Some(commit) => *index = commit.reopen(),
+            None => *locked(&index.staged) = None,
+        }
+        Ok(index.clone())
     }
 
     async fn wipe(&self, _: &Path) -> Result<(), IndexError> {
@@ -93,6 +128,23 @@ struct SimIndex {
     now: MemoryIndex,
     /// Undo log of the batches since the last persist, oldest first.
     undo: Mutex<Vec<Undo>>,
+    staged: Mutex<Option<Commit>>,
+    durable: Mutex<Option<Commit>>,
+    is_full: AtomicBool,
+}
+
+/// An index with its manifest.
+#[derive(Clone, Default)]
+struct Commit {
+    index: MemoryIndex,
+    pages: BTreeMap<u64, Vec<u8>>,
+}
+
+impl Commit {
+    fn reopen(self) -> Arc<SimIndex> {
+        let copy = || Mutex::new(Some(self.clone()));
+        Arc::new(SimIndex { now: self.index.clone(), staged: copy(), durable: copy(), ..SimIndex::default() })
+    }
 }
 
 /// The values that a batch replaced.
@@ -176,7 +228,32 @@ impl ChunkIndex for SimIndex {
     }
 
     fn persist(&self) -> Result<(), IndexError> {
+        if self.is_full.load(Ordering::Relaxed) {
+            return Err(IndexError::full());
+        }
         locked(&self.undo).clear();
+        locked(&self.durable).clone_from(&locked(&self.staged));
+        Ok(())
+    }
+
+    fn takes_manifest(&self, segments: usize, chunks: u64) -> bool {
+        segments >= LARGE_SEGMENTS || chunks >= LARGE_CHUNKS || locked(&self.staged).is_some()
+    }
+
+    fn stage(&self, pages: Vec<ManifestPage>) {
+        let mut staged = locked(&self.staged);
+        let commit = staged.get_or_insert_default();
+        commit.index = self.now.clone();
+        for (number, page) in pages {
+            match page {
+                Some(page) => commit.pages.insert(number, page),
+                None => commit.pages.remove(&number),
+            };
+        }
+    }
+
+    fn manifest(&self, each: &mut dyn FnMut(u64, &[u8])) -> Result<(), IndexError> {
+        locked(&self.staged).iter().flat_map(|commit| &commit.pages).for_each(|(number, page)| each(*number, page));
         Ok(())
     }
 }

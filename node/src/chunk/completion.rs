@@ -11,7 +11,6 @@ use weft_core::refusal::Refusal;
 
 use super::format::{Body, Entry, FIRST_RECORD, Record, SegmentInstance, Tombstone};
 use super::index::{ChunkKey, ChunkLocation, SegmentCheckpoint};
-use super::recover;
 use super::segment::UnsealedSegment;
 use super::store::{Inner, State, disk_failed};
 
@@ -34,11 +33,11 @@ const CHECKPOINT_BYTES: u64 = 16 << 20;
 pub(crate) async fn run(inner: Arc<Inner>, mut completions: mpsc::UnboundedReceiver<CompletedWrite>) {
     let mut batch = Vec::with_capacity(BATCH);
     while completions.recv_many(&mut batch, BATCH).await > 0 {
-        complete_batch(&inner, std::mem::take(&mut batch)).await;
+        complete_batch(&inner, std::mem::take(&mut batch));
     }
 }
 
-async fn complete_batch(inner: &Inner, mut batch: Vec<CompletedWrite>) {
+fn complete_batch(inner: &Inner, mut batch: Vec<CompletedWrite>) {
     // Writes of the same chunk are never concurrent, so the order of the changes does not matter.
     batch.sort_by_key(|write| (write.instance.segment, write.offset));
     let mut changes = Vec::with_capacity(batch.len());
@@ -47,18 +46,13 @@ async fn complete_batch(inner: &Inner, mut batch: Vec<CompletedWrite>) {
         offsets.entry(write.instance.segment).or_default().insert(write.offset);
         change(write, &mut changes);
     }
+
+    let indexing = inner.indexing.lock();
     let covered = covered(&mut inner.state.lock(), &offsets, CHECKPOINT_BYTES);
-    let written = match inner.index.write(&changes, &covered) {
-        Ok(()) => Ok(()),
-        Err(error) => {
-            tracing::error!(%error, "chunk index write failed; the index will be rebuilt at the next startup");
-            let marked = inner.disk.write_small(&recover::marker(&inner.settings.folder), b"index failed").await;
-            if let Err(error) = marked {
-                tracing::error!(%error, "cannot mark the chunk index as failed");
-            }
-            Err(Refusal::DiskFailed { why: error.to_string() })
-        }
-    };
+    let written = inner.index.write(&changes, &covered).map_err(|error| {
+        tracing::error!(%error, "chunk index write failed; the index will be rebuilt at the next startup");
+        Refusal::DiskFailed { why: error.to_string() }
+    });
 
     let mut answers = Vec::with_capacity(batch.len());
     let mut wake_lifecycle = false;
@@ -66,6 +60,8 @@ async fn complete_batch(inner: &Inner, mut batch: Vec<CompletedWrite>) {
         let state = &mut *inner.state.lock();
         if let Err(refusal) = &written {
             state.failed = Some(refusal.to_string());
+            state.is_marker_due = true;
+            wake_lifecycle = true;
         }
         for write in batch {
             let CompletedWrite { instance, offset, record, result, answer } = write;
@@ -95,6 +91,8 @@ async fn complete_batch(inner: &Inner, mut batch: Vec<CompletedWrite>) {
         let has_pending = state.active.iter().chain(&state.retired).any(|segment| !segment.pending.is_empty());
         state.awaiting_write = has_pending.then(Instant::now);
     }
+    drop(indexing);
+
     for (answer, outcome) in answers {
         // The caller may have stopped waiting.
         let _ = answer.send(outcome);
@@ -139,7 +137,10 @@ fn enter_one(state: &mut State, inner: &Inner, instance: SegmentInstance, entry:
     } else {
         inner.deleted.fetch_add(1, Ordering::Relaxed);
     }
+    state.manifest.note(instance.segment);
+
     let Some(target) = supersedes else { return false };
+    state.touch(target.instance.segment);
     state.usage.remove(key, ChunkLocation { segment: target.instance.segment, offset: target.offset, len });
     if let Some(known) = state.segments.get_mut(&instance.segment) {
         known.tombstone_targets.insert((target.instance.segment, target.instance.generation));
@@ -176,14 +177,22 @@ fn covered(state: &mut State, offsets: &BTreeMap<u64, BTreeSet<u64>>, every: u64
         let Some(writing) = writing(state, segment) else { continue };
         let generation = writing.header.instance.generation;
         if writing.uncovered >= every {
-            writing.uncovered = 0;
-            out.push(SegmentCheckpoint { segment, generation, offset: writing.indexed_below(offsets) });
+            let offset = writing.indexed_below(offsets);
+            writing.uncovered = writing.at - offset;
+            out.push(SegmentCheckpoint { segment, generation, offset });
         } else if !writing.checkpointed {
             out.push(SegmentCheckpoint { segment, generation, offset: FIRST_RECORD });
         }
         writing.checkpointed = true;
     }
     out
+}
+
+/// The checkpoints of the unsealed segments that have grown.
+pub(super) fn checkpoints(state: &mut State) -> Vec<SegmentCheckpoint> {
+    let segments = state.active.iter().chain(&state.retired);
+    let numbers = segments.map(|writing| (writing.header.instance.segment, BTreeSet::new())).collect();
+    covered(state, &numbers, 1)
 }
 
 /// Checkpoints all unsealed segments and persists the index. Called after the tasks have stopped.
@@ -193,10 +202,7 @@ pub(crate) fn save(inner: &Inner) {
         if state.failed.is_some() {
             return;
         }
-        let segments = state.active.iter().chain(&state.retired);
-        let numbers: BTreeMap<u64, BTreeSet<u64>> =
-            segments.map(|writing| (writing.header.instance.segment, BTreeSet::new())).collect();
-        covered(state, &numbers, 1)
+        checkpoints(state)
     };
     if covered.is_empty() {
         return;

@@ -12,10 +12,11 @@ use tokio::time::Instant;
 use super::format::{Entry, FIRST_RECORD, PAGE, SegmentHeader, Trailer, decode_table, encode_table};
 use super::index::{ChunkLocation, SegmentCheckpoint};
 use super::reclaim::{self, Idle};
-use super::segment;
-use super::store::{Inner, SegmentState, Spare, State};
+use super::store::{Inner, Spare, State, StoreSettings};
 use super::usage::chunk_hash;
-use crate::env::{DiskFile, OpenMode, write_durable};
+use super::{manifest, segment};
+use crate::env::{DiskFile, OpenMode, Space, write_durable};
+use crate::settings::ChunkSettings;
 
 const TICK: Duration = Duration::from_secs(1);
 /// Free segments kept for reuse. Further ones are removed.
@@ -23,6 +24,10 @@ const MAX_SPARES: usize = 2;
 /// The first segments of a store are smaller, so that a small store uses little space.
 const SMALL_SEGMENTS: usize = 4;
 const SMALL_SEGMENT: u64 = 16 << 20;
+/// With the default setting, a large disk gets large segments once it holds many, until it is nearly full.
+const LARGE_SEGMENT: u64 = 1 << 30;
+const LARGE_DISK: u64 = 900_000_000_000;
+const MANY_SEGMENTS: usize = 1024;
 
 /// Manages the segments until the store is dropped.
 pub(crate) async fn run(inner: Arc<Inner>) {
@@ -40,6 +45,10 @@ pub(crate) async fn run(inner: Arc<Inner>) {
                 idle.tick(&mut inner.state.lock(), Instant::now());
             }
             while seal_one(&inner).await || recycle_for_waiters(&inner).await {}
+            if manifest::commit_if_due(&inner).await {
+                while recycle_for_waiters(&inner).await {}
+                inner.work.notify_one();
+            }
             if is_tick && idle.is_long() {
                 reclaim::remove_spares(&inner).await;
             }
@@ -51,6 +60,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
             }
         } else {
             inner.room.notify_waiters();
+            inner.write_due_marker().await;
         }
         tokio::select! {
             biased;
@@ -69,9 +79,24 @@ async fn refresh_space(inner: &Inner) {
 
 /// Size of the next segment for chunks.
 pub(crate) fn next_len(inner: &Inner, state: &State) -> u64 {
-    let full = inner.settings.segment_bytes.next_multiple_of(PAGE);
+    segment_len(&inner.settings, state.segments.len(), state.space)
+}
+
+pub(super) fn segment_len(settings: &StoreSettings, segments: usize, space: Space) -> u64 {
+    let full = settings.segment_bytes.next_multiple_of(PAGE);
+    let has_room = space.free_bytes.saturating_sub(settings.reserve_bytes) >= 8 * LARGE_SEGMENT;
+    let is_large = segments >= MANY_SEGMENTS && space.total_bytes >= LARGE_DISK && has_room;
+    if is_large && full == ChunkSettings::default().segment_mib << 20 {
+        return LARGE_SEGMENT;
+    }
+
     let quarter = full / 4;
-    if state.segments.len() < SMALL_SEGMENTS && quarter >= SMALL_SEGMENT { quarter } else { full }
+    if segments < SMALL_SEGMENTS && quarter >= SMALL_SEGMENT { quarter } else { full }
+}
+
+/// Whether the next allocations may fail unless segments are freed.
+pub(super) fn is_short_of_space(inner: &Inner, state: &State) -> bool {
+    state.full || state.space.free_bytes.saturating_sub(inner.settings.reserve_bytes) < 2 * next_len(inner, state)
 }
 
 /// Preallocates the next segment if it will be needed soon and the disk has space.
@@ -170,6 +195,7 @@ async fn seal_one(inner: &Inner) -> bool {
             if let Some(known) = state.segments.get_mut(&number) {
                 known.sealed = true;
             }
+            state.touch(number);
             state.retired.retain(|writing| writing.header.instance != header.instance);
             true
         }
@@ -201,17 +227,6 @@ async fn write_seal(file: &dyn DiskFile, header: &SegmentHeader, at: u64, entrie
     write_durable(file, trailer_at, vec![trailer.encode(header.instance, trailer_at)]).await
 }
 
-/// Whether a segment can be freed: it has no live chunks, and the targets of its tombstones are in segments that are
-/// gone. Without the second condition, an index rebuild would resurrect those targets.
-pub(crate) fn is_obsolete(state: &State, known: &SegmentState) -> bool {
-    let own = known.header.instance.segment;
-    let gone = |&(segment, generation): &(u64, u64)| {
-        segment == own
-            || state.segments.get(&segment).is_none_or(|known| known.header.instance.generation != generation)
-    };
-    state.usage.live(own) == 0 && known.tombstone_targets.iter().all(gone)
-}
-
 /// [`recycle_one`], and then serves the writes that wait for a segment: hundreds more may be obsolete, at a flush each.
 async fn recycle_for_waiters(inner: &Inner) -> bool {
     if !recycle_one(inner).await {
@@ -232,11 +247,15 @@ async fn recycle_for_waiters(inner: &Inner) -> bool {
 /// Frees one obsolete segment. Returns false if there is none.
 async fn recycle_one(inner: &Inner) -> bool {
     let (header, spare, rest) = {
-        let state = inner.state.lock();
-        let dead = state.segments.values().find(|known| known.sealed && is_obsolete(&state, known));
-        let Some(known) = dead else { return false };
+        let state = &mut *inner.state.lock();
+        // A segment that could not be freed still needs the tombstones in those that follow it.
+        if state.failed.is_some() {
+            return false;
+        }
+        let Some(known) = state.next_to_free().and_then(|number| state.segments.get(&number)) else { return false };
+        let is_whole = !known.punched && !state.damaged.contains(&known.header.instance.segment);
         let enough = state.spares.iter().filter(|spare| spare.file.len() >= known.header.len).count() >= MAX_SPARES;
-        let spare = !known.punched && !enough && known.header.len >= next_len(inner, &state);
+        let spare = is_whole && !enough && known.header.len >= next_len(inner, state);
         (known.header, spare, known.header.len.saturating_sub(known.punched_bytes))
     };
     let number = header.instance.segment;
@@ -244,8 +263,10 @@ async fn recycle_one(inner: &Inner) -> bool {
     let freed = async {
         inner.index.forget(number).map_err(io::Error::other)?;
         if !spare {
-            inner.disk.remove(&path).await?;
-            return Ok(None);
+            return match inner.disk.remove(&path).await {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+                _ => Ok(None),
+            };
         }
         let file = inner.disk.open(&path, OpenMode::Write).await?;
         let free = SegmentHeader { sequence: SegmentHeader::FREE, ..header };
@@ -258,6 +279,8 @@ async fn recycle_one(inner: &Inner) -> bool {
     match freed {
         Ok(spare) => {
             state.segments.remove(&number);
+            state.damaged.remove(&number);
+            state.manifest.note(number);
             if spare.is_none() {
                 inner.given_back.fetch_add(rest, Ordering::Relaxed);
             }

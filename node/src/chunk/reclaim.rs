@@ -5,6 +5,7 @@
 //! live again. Record headers are kept, so the segment can still be scanned record by record. Once all chunks are
 //! deleted and the store is idle, only one spare segment remains, of the size that an empty store uses.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,18 +13,16 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::format::{FIRST_RECORD, PAGE, SegmentHeader, SegmentInstance, head_len, record_len};
-use super::index::ChunkLocation;
-use super::lifecycle::{is_obsolete, next_len, read_table};
-use super::segment;
+use super::lifecycle::{next_len, read_table};
 use super::store::{Inner, SegmentState, State};
+use super::{audit, segment};
 use crate::env::OpenMode;
 
 /// A store is idle after this long without a write.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
-/// Segments punched per pass, unless the disk is full.
+/// Segments punched per pass, usually and on a full disk.
 const SEGMENTS_PER_PASS: usize = 4;
-/// Minimum dead bytes worth punching when the disk is full.
-const MIN_PUNCH_WHEN_FULL: u64 = 64 << 10;
+const SEGMENTS_PER_PASS_WHEN_FULL: usize = 64;
 
 /// Tracks how long the store has gone without a write.
 #[derive(Default)]
@@ -64,7 +63,7 @@ fn should_retire_active(state: &State) -> bool {
     let Some(known) = state.segments.get(&active.header.instance.segment) else { return false };
     let live = state.usage.live_bytes(active.header.instance.segment);
     active.at > FIRST_RECORD
-        && (is_obsolete(state, known) || (active.at >= active.header.len / 8 && live * 2 <= active.at))
+        && (state.is_obsolete(known) || (active.at >= active.header.len / 8 && live * 2 <= active.at))
 }
 
 /// Removes all spare segments except one of the size that would be allocated next.
@@ -89,22 +88,16 @@ pub(crate) async fn remove_spares(inner: &Inner) {
     }
 }
 
-/// Punches holes in the segments that gained the most dead bytes since they were last punched. The threshold is a
-/// quarter of the segment, or `MIN_PUNCH_WHEN_FULL` when the disk is full.
+/// Punches holes in some of the segments that are queued for it.
 pub(crate) async fn punch_dead(inner: &Inner) {
-    for round in 0.. {
+    for round in 0..SEGMENTS_PER_PASS_WHEN_FULL {
         let (header, dead) = {
-            let state = inner.state.lock();
+            let state = &mut *inner.state.lock();
             if round >= SEGMENTS_PER_PASS && !state.full {
                 return;
             }
-            let grown = |known: &SegmentState| dead_bytes(&state, known).saturating_sub(known.punched_at);
-            let wanted = |known: &&SegmentState| {
-                let least = if state.full { MIN_PUNCH_WHEN_FULL } else { known.header.len / 4 };
-                known.sealed && grown(known) >= least.max(PAGE) && !is_obsolete(&state, known)
-            };
-            let Some(known) = state.segments.values().filter(wanted).max_by_key(|known| grown(known)) else { return };
-            (known.header, dead_bytes(&state, known))
+            let Some(known) = state.next_to_punch().and_then(|number| state.segments.get(&number)) else { return };
+            (known.header, dead_bytes(state, known))
         };
         let number = header.instance.segment;
         let punched = punch(inner, &header).await;
@@ -112,6 +105,7 @@ pub(crate) async fn punch_dead(inner: &Inner) {
             tracing::warn!(%error, segment = number, "cannot reclaim the space of deleted chunks");
         }
         let state = &mut *inner.state.lock();
+        state.manifest.note(number);
         if let Some(known) = state.segments.get_mut(&number) {
             known.punched = true;
             // Also after a failure, to avoid retrying forever.
@@ -137,14 +131,15 @@ async fn punch(inner: &Inner, header: &SegmentHeader) -> io::Result<u64> {
     let Some((trailer, entries)) = read_table(&*file, header).await? else {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the segment's table is corrupt"));
     };
+    let live = audit::live_of_table(inner, header, &entries).await.map_err(io::Error::other)?;
+    let live: BTreeSet<u64> = live.iter().map(|entry| entry.offset).collect();
+
     let mut bytes = 0;
     for entry in entries.iter().filter(|entry| entry.put) {
-        let place = ChunkLocation { segment: number, offset: entry.offset, len: entry.len };
-        let live = inner.index.get(entry.key).map_err(io::Error::other)? == Some(place);
         // The header of a large chunk takes more than one page.
         let head = (head_len(entry.len) as u64).next_multiple_of(PAGE);
         let span = record_len(entry.len) - head;
-        if !live && span > 0 {
+        if !live.contains(&entry.offset) && span > 0 {
             file.punch(entry.offset + head, span).await?;
             bytes += span;
         }

@@ -1,8 +1,10 @@
 //! The scrubber: slowly and repeatedly reads every chunk from disk, so that corruption is found while another replica
 //! is intact.
 //!
-//! It visits the placement groups in order, saves its cursor periodically, and resumes there after a restart.
+//! It reads each segment from start to end, so a hard disk seeks once for a segment and not for each chunk. Segments
+//! are visited from the highest number down, so new ones do not prolong a pass. The cursor is saved periodically.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,22 +12,27 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut};
 use tokio::time::Instant;
-use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
+use weft_core::ids::PgId;
 use weft_core::refusal::Refusal;
 
-use super::digest::SortKey;
+use super::audit;
 use super::fetch::RateLimiter;
+use super::index::ChunkKey;
 use super::server::Shared;
 use crate::env::Disk;
 use crate::settings::ChunkSettings;
 
 /// Chunks listed from the index at a time.
-const PAGE: usize = 64;
+const PAGE: usize = 512;
+/// Opening a segment and reading its table counts as this many bytes.
+const SEGMENT_COST: u64 = 64 << 10;
+/// With this many repairs under way, no more damage is reported, because the repair queue would drop it.
+const MAX_REPAIRS: u64 = 8192;
 /// Minimum interval between two saves of the cursor.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Retry interval before the first cluster map arrives, and after a failed listing.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 /// With the default setting, the time in which a full disk is scrubbed.
 const MAX_PASS: Duration = Duration::from_secs(7 * 24 * 3600);
 
@@ -39,36 +46,33 @@ pub(crate) struct ScrubCounters {
 }
 
 /// Position within a scrub pass.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ScrubCursor {
-    pg: PgId,
-    after: Option<SortKey>,
+    /// The segments from this number up are done.
+    below: u64,
+}
+
+impl Default for ScrubCursor {
+    fn default() -> Self {
+        ScrubCursor { below: u64::MAX }
+    }
 }
 
 impl ScrubCursor {
     fn encode(self) -> Vec<u8> {
         let mut out = vec![VERSION];
-        out.put_u32(self.pg.0);
-        out.put_u8(u8::from(self.after.is_some()));
-        let (space, chunk) = self.after.unwrap_or_default();
-        out.put_u64(space.0);
-        out.put_u64(chunk.client.0);
-        out.put_u64(chunk.counter);
+        out.put_u64(self.below);
         out.put_u32(crc32fast::hash(&out));
         out
     }
 
     /// Returns `None` for invalid input. The pass then restarts, which is harmless.
     fn decode(bytes: &[u8]) -> Option<ScrubCursor> {
-        let (mut fields, crc) = bytes.split_at_checked(30)?;
+        let (mut fields, crc) = bytes.split_at_checked(9)?;
         if crc != crc32fast::hash(fields).to_be_bytes() || fields.get_u8() != VERSION {
             return None;
         }
-        let pg = PgId(fields.get_u32());
-        let some = fields.get_u8() != 0;
-        let space = SpaceId(fields.get_u64());
-        let chunk = ChunkId { client: ClientId(fields.get_u64()), counter: fields.get_u64() };
-        Some(ScrubCursor { pg, after: some.then_some((space, chunk)) })
+        Some(ScrubCursor { below: fields.get_u64() })
     }
 }
 
@@ -99,7 +103,7 @@ pub(crate) async fn run(shared: Arc<Shared>, disk: Arc<dyn Disk>, setting_mib_s:
             pace = RateLimiter::new(wanted);
         }
 
-        let wait = match page(&shared, &pace, &mut place).await {
+        let wait = match next_segment(&shared, &pace, &mut place).await {
             Ok(true) => None,
             Ok(false) if shared.map.get().version > 0 => {
                 place = ScrubCursor::default();
@@ -129,30 +133,86 @@ async fn save_cursor(disk: &dyn Disk, place: ScrubCursor) {
     }
 }
 
-/// Scrubs the page of chunks after `place`. Returns false at the end of the pass.
-async fn page(shared: &Shared, pace: &RateLimiter, place: &mut ScrubCursor) -> Result<bool, Refusal> {
+/// Scrubs the segment after `place`. Returns false at the end of the pass, and before the first cluster map.
+async fn next_segment(shared: &Shared, pace: &RateLimiter, place: &mut ScrubCursor) -> Result<bool, Refusal> {
+    let inner = &shared.store.inner;
+    let ours = own_groups(shared);
+    let next = inner.state.lock().segments.range(..place.below).next_back().map(|(number, _)| *number);
+    let Some(number) = next else { return Ok(false) };
+    if ours.is_empty() {
+        return Ok(false);
+    }
+
+    pace.wait(SEGMENT_COST).await;
+    for entry in audit::live_chunks(inner, number).await? {
+        if ours.contains(&entry.key.pg) {
+            pace.wait(entry.len.into()).await;
+            verify(shared, entry.key, entry.len).await;
+        }
+    }
+    place.below = number;
+    Ok(true)
+}
+
+fn own_groups(shared: &Shared) -> BTreeSet<PgId> {
     let map = shared.map.get();
     let ours = map.pgs.iter().filter(|pg| pg.members.iter().any(|member| member.replica == shared.replica));
-    let Some(pg) = ours.map(|pg| pg.id).filter(|pg| *pg >= place.pg).min() else { return Ok(false) };
-    if pg != place.pg {
-        *place = ScrubCursor { pg, after: None };
+    ours.map(|pg| pg.id).collect()
+}
+
+async fn verify(shared: &Shared, key: ChunkKey, len: u32) {
+    if let Err(refusal) = shared.store.verify(key).await {
+        shared.healer.on_read_error(key, &refusal);
     }
-    let page = shared.store.list(pg, place.after, PAGE)?;
-    if page.is_empty() {
-        *place = ScrubCursor { pg: PgId(pg.0.saturating_add(1)), after: None };
-        return Ok(pg.0 < u32::MAX);
-    }
-    for (key, len) in page {
-        pace.wait(len.into()).await;
-        match shared.store.verify(key).await {
-            Ok(_) => {}
-            Err(refusal) => shared.healer.on_read_error(key, &refusal),
+    shared.reread.chunks.fetch_add(1, Ordering::Relaxed);
+    shared.reread.bytes.fetch_add(len.into(), Ordering::Relaxed);
+}
+
+/// Verifies the chunks of damaged segments until shutdown, also if scrubbing is off.
+pub(crate) async fn verify_unlisted(shared: Arc<Shared>) {
+    let inner = &shared.store.inner;
+    loop {
+        inner.unlisted.notified().await;
+        while shared.map.get().version == 0 {
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
-        shared.reread.chunks.fetch_add(1, Ordering::Relaxed);
-        shared.reread.bytes.fetch_add(len.into(), Ordering::Relaxed);
-        place.after = Some((key.space, key.chunk));
+
+        let started = Instant::now();
+        let mut segments = std::mem::take(&mut inner.state.lock().unlisted);
+        segments.retain(|number| inner.state.lock().usage.live(*number) > 0);
+        if segments.is_empty() {
+            continue;
+        }
+        for pg in own_groups(&shared) {
+            if let Err(refusal) = verify_in(&shared, pg, &segments).await {
+                tracing::warn!(why = %refusal, "cannot find the chunks of damaged segments");
+            }
+        }
+        // A round searches the whole index, so further damage is collected for a while.
+        tokio::time::sleep(started.elapsed().max(RETRY_INTERVAL)).await;
     }
-    Ok(true)
+}
+
+async fn verify_in(shared: &Shared, pg: PgId, segments: &BTreeSet<u64>) -> Result<(), Refusal> {
+    let inner = &shared.store.inner;
+    let mut after = None;
+    loop {
+        let (waiting, unhealed) = shared.healer.counts();
+        if waiting.saturating_sub(unhealed) >= MAX_REPAIRS {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            continue;
+        }
+
+        let page = inner.index.list(pg, after, PAGE).map_err(|error| inner.index_failed(&error))?;
+        let Some((last, _)) = page.last() else { return Ok(()) };
+        after = Some((last.space, last.chunk));
+        for (key, place) in page {
+            if segments.contains(&place.segment) {
+                verify(shared, key, place.len).await;
+            }
+        }
+        tokio::task::yield_now().await;
+    }
 }
 
 #[cfg(test)]
@@ -171,8 +231,7 @@ mod tests {
 
     #[test]
     fn cursor_round_trips_and_corruption_is_detected() {
-        let chunk = ChunkId { client: ClientId(7), counter: u64::MAX };
-        for place in [ScrubCursor::default(), ScrubCursor { pg: PgId(9), after: Some((SpaceId(3), chunk)) }] {
+        for place in [ScrubCursor::default(), ScrubCursor { below: 9 }] {
             let bytes = place.encode();
             assert_eq!(ScrubCursor::decode(&bytes), Some(place));
             for at in 0..bytes.len() {

@@ -30,10 +30,14 @@ use super::format::{
 };
 use super::header_cache::{ChunkHeader, HeaderCache};
 use super::index::{ChunkIndex, ChunkIndexes, ChunkKey, ChunkLocation, IndexError};
-use super::lifecycle;
-use super::recover::{self, RecoveryReport};
+use super::manifest::{self, Uncommitted};
+use super::marker::Marker;
+use super::queues::Queues;
+use super::recover::{Recovery, RecoveryReport};
 use super::segment::{self, UnsealedSegment};
+pub use super::usage::PgUsage;
 use super::usage::Usage;
+use super::{audit, lifecycle};
 use crate::disk::STALL_TIMEOUT;
 use crate::env::{Disk, DiskFile, OpenMode, Rng, Space, WriteDone};
 
@@ -125,18 +129,26 @@ pub struct StoreFacts {
 
 /// The chunks of one disk.
 pub struct Store {
-    inner: Arc<Inner>,
+    pub(super) inner: Arc<Inner>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// State shared with the store's two tasks: `completion` (indexing and acknowledgement) and `lifecycle` (segments).
+/// State shared with the store's tasks: `completion` (indexing and acknowledgement), `lifecycle` and `audit`.
 pub(crate) struct Inner {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) rng: Arc<dyn Rng>,
     pub(crate) settings: StoreSettings,
     pub(crate) segments: PathBuf,
     pub(crate) index: Arc<dyn ChunkIndex>,
+    /// Held while the index is ahead of `state`. Taken before `state`.
+    pub(crate) indexing: Mutex<()>,
     pub(crate) state: Mutex<State>,
+    /// The stamp of the last commit. Held during a commit.
+    pub(crate) stamp: tokio::sync::Mutex<u64>,
+    /// Announces additions to [`State::unlisted`].
+    pub(crate) unlisted: Notify,
+    /// Segment files that were read at startup.
+    segments_read: usize,
     pub(crate) files: Mutex<Files>,
     pub(crate) heads: HeaderCache,
     pub(crate) completed: mpsc::UnboundedSender<CompletedWrite>,
@@ -166,6 +178,17 @@ pub(crate) struct State {
     /// Per-chunk locks of the puts and deletes in flight, with their waiters.
     pub(crate) chunk_locks: BTreeMap<ChunkKey, Vec<oneshot::Sender<()>>>,
     pub(crate) usage: Usage,
+    pub(crate) queues: Queues,
+    pub(crate) manifest: Uncommitted,
+    /// Commits in a row for which the index had no space.
+    pub(crate) refused_commits: u32,
+    /// Sealed segments that have failed a check since startup, and their number including those freed since.
+    pub(crate) damaged: BTreeSet<u64>,
+    pub(crate) found_damaged: u64,
+    /// Segments whose chunks are to be verified, and can be found only through the index.
+    pub(crate) unlisted: BTreeSet<u64>,
+    /// The index has failed, and the marker does not say so yet.
+    pub(crate) is_marker_due: bool,
     pub(crate) next_number: u64,
     pub(crate) next_sequence: u64,
     pub(crate) space: Space,
@@ -203,6 +226,8 @@ pub(crate) struct Spare {
 pub(crate) struct SegmentState {
     pub(crate) header: SegmentHeader,
     pub(crate) sealed: bool,
+    /// The segment is obsolete, and queued to be freed.
+    pub(crate) condemned: bool,
     /// Segments and generations that hold the targets of this segment's tombstones and replacements.
     pub(crate) tombstone_targets: BTreeSet<(u64, u64)>,
     /// The file has, or may have, holes.
@@ -218,11 +243,17 @@ impl SegmentState {
         SegmentState {
             header,
             sealed: false,
+            condemned: false,
             tombstone_targets: BTreeSet::new(),
             punched: false,
             punched_at: 0,
             punched_bytes: 0,
         }
+    }
+
+    /// A segment found at startup. A sealed one may have holes, so it is not reused as if it were fully allocated.
+    pub(crate) fn found(header: SegmentHeader, sealed: bool) -> SegmentState {
+        SegmentState { sealed, punched: sealed, ..SegmentState::new(header) }
     }
 }
 
@@ -271,7 +302,18 @@ impl Store {
         settings: StoreSettings,
     ) -> Result<Store, OpenError> {
         let segments = settings.folder.join("segments");
-        let recovered = recover::recover(&*disk, indexes, &settings.folder, &segments).await?;
+        let recovery = Recovery { disk: &*disk, indexes, rng: &*rng, dir: &settings.folder, segments: &segments };
+        let mut recovered = Box::pin(recovery.run()).await?;
+        let state = &mut recovered.state;
+        state.queue_reclaimable();
+        let has_manifest = state.manifest.is_kept;
+        tracing::info!(
+            segments = state.segments.len(),
+            read = recovered.read,
+            chunks = state.usage.chunks,
+            "chunk store opened"
+        );
+
         let (completed, completions) = mpsc::unbounded_channel();
         let inner = Arc::new(Inner {
             disk,
@@ -280,7 +322,11 @@ impl Store {
             settings,
             segments,
             index: recovered.index,
+            indexing: Mutex::default(),
             state: Mutex::new(recovered.state),
+            stamp: recovered.stamp.into(),
+            unlisted: Notify::new(),
+            segments_read: recovered.read,
             files: Mutex::default(),
             completed,
             room: Notify::new(),
@@ -291,10 +337,13 @@ impl Store {
             closed: AtomicBool::new(false),
             recovery: recovered.recovery,
         });
-        let tasks = vec![
+        let mut tasks = vec![
             tokio::spawn(completion::run(inner.clone(), completions)),
             tokio::spawn(lifecycle::run(inner.clone())),
         ];
+        if has_manifest {
+            tasks.push(tokio::spawn(audit::run(inner.clone())));
+        }
         Ok(Store { inner, tasks: Mutex::new(tasks) })
     }
 
@@ -511,12 +560,28 @@ impl Store {
 
     /// Chunk bytes of a placement group.
     pub fn bytes_of(&self, pg: PgId) -> u64 {
-        self.inner.state.lock().usage.bytes_of(pg)
+        self.usage_of(pg).bytes
     }
 
-    /// The corruption found at startup.
+    /// The running totals of a placement group. They include every acknowledged put and delete.
+    pub fn usage_of(&self, pg: PgId) -> PgUsage {
+        self.inner.state.lock().usage.of(pg)
+    }
+
+    /// The running totals of all placement groups that have chunks here.
+    pub fn usage_by_pg(&self) -> BTreeMap<PgId, PgUsage> {
+        self.inner.state.lock().usage.pgs.clone()
+    }
+
+    /// The corruption found at startup, and the segments found damaged since.
     pub fn recovery_report(&self) -> RecoveryReport {
-        self.inner.recovery
+        let at_startup = self.inner.recovery;
+        RecoveryReport { set_aside: at_startup.set_aside + self.inner.state.lock().found_damaged, ..at_startup }
+    }
+
+    /// The number of segment files that were read before the store served.
+    pub fn segments_read(&self) -> usize {
+        self.inner.segments_read
     }
 
     /// Blocks that failed checksum verification since startup.
@@ -538,13 +603,28 @@ impl Store {
         while !self.inner.state.lock().chunk_locks.is_empty() && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
+
+        // A commit in progress finishes first. If the disk hangs, the next start replays from the last one.
+        let stamp = tokio::time::timeout(DRAIN_TIMEOUT, self.inner.stamp.lock()).await;
         let tasks = std::mem::take(&mut *self.tasks.lock());
         for task in tasks {
             task.abort();
             // Aborted or finished, the task has released its resources.
             let _ = task.await;
         }
-        completion::save(&self.inner);
+
+        let Ok(mut stamp) = stamp else { return };
+        let save = async {
+            if self.inner.state.lock().manifest.is_kept {
+                manifest::commit(&self.inner, &mut stamp).await;
+            } else {
+                completion::save(&self.inner);
+            }
+            self.inner.write_due_marker().await;
+        };
+        if tokio::time::timeout(DRAIN_TIMEOUT, save).await.is_err() {
+            tracing::warn!("cannot persist the chunk index: the disk does not answer");
+        }
     }
 
     /// Acquires the per-chunk lock that serialises puts and deletes.
@@ -632,14 +712,27 @@ impl Inner {
 
     /// Marks the store as failed after an index read error. That is as serious as a write error, because stored chunks
     /// cannot be found. No writes are accepted until a restart, which rebuilds a corrupt index.
-    fn index_failed(&self, error: &IndexError) -> Refusal {
+    pub(super) fn index_failed(&self, error: &IndexError) -> Refusal {
         let why = error.to_string();
         let mut state = self.state.lock();
         if state.failed.is_none() {
-            tracing::error!(%error, "cannot read the chunk index; it will be verified at the next startup");
+            tracing::error!(%error, "the chunk index has failed; it will be rebuilt at the next startup");
             state.failed = Some(why.clone());
         }
+        state.is_marker_due = true;
+        self.work.notify_one();
         Refusal::DiskFailed { why }
+    }
+
+    /// Keeps the next start from trusting an index that has failed. Must not run during a commit.
+    pub(super) async fn write_due_marker(&self) {
+        if !self.state.lock().is_marker_due {
+            return;
+        }
+        match Marker::Failed.write(&*self.disk, &self.settings.folder).await {
+            Ok(()) => self.state.lock().is_marker_due = false,
+            Err(error) => tracing::debug!(%error, "cannot mark the chunk index as failed; will retry"),
+        }
     }
 
     /// Reserves space for a record. On `None` the caller must wait for `room` and retry.
@@ -712,6 +805,8 @@ impl Inner {
         spare.file.write(0, vec![header.encode()], Box::new(|_| {}));
         self.files.lock().insert(spare.number, spare.file.clone());
         state.segments.insert(spare.number, SegmentState::new(header));
+        state.touch(spare.number);
+        state.manifest.is_urgent = true;
         if let Some(full) = state.active.replace(UnsealedSegment::new(header, spare.file)) {
             state.retired.push(full);
         }

@@ -8,6 +8,18 @@ use weft_core::ids::PgId;
 use super::format::record_len;
 use super::index::{ChunkKey, ChunkLocation};
 
+/// Totals over the chunks of one placement group. Equal on all servers that have the same chunks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PgUsage {
+    /// Number of chunks.
+    pub chunks: u64,
+    /// Total chunk bytes.
+    pub bytes: u64,
+    /// Wrapping sum of a hash of each chunk's key and length.
+    pub digest: u64,
+}
+
 /// Totals over the chunks in the index.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Usage {
@@ -18,9 +30,9 @@ pub(crate) struct Usage {
     /// Wrapping sum of the `chunk_hash` of every chunk. Equal for the same set of chunks at the same locations.
     pub(crate) digest: u64,
     /// Live chunks per segment, and the bytes of their records.
-    live: BTreeMap<u64, (u64, u64)>,
-    /// Chunk bytes per placement group.
-    pgs: BTreeMap<PgId, u64>,
+    pub(crate) live: BTreeMap<u64, (u64, u64)>,
+    /// The placement groups that have chunks.
+    pub(crate) pgs: BTreeMap<PgId, PgUsage>,
 }
 
 impl Usage {
@@ -29,7 +41,10 @@ impl Usage {
         self.chunks += 1;
         self.bytes += u64::from(place.len);
         self.digest = self.digest.wrapping_add(chunk_hash(key, place));
-        *self.pgs.entry(key.pg).or_default() += u64::from(place.len);
+        let pg = self.pgs.entry(key.pg).or_default();
+        pg.chunks += 1;
+        pg.bytes += u64::from(place.len);
+        pg.digest = pg.digest.wrapping_add(replica_hash(key, place.len));
         let (chunks, bytes) = self.live.entry(place.segment).or_default();
         *chunks += 1;
         *bytes += record_len(place.len);
@@ -40,8 +55,13 @@ impl Usage {
         self.chunks = self.chunks.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(u64::from(place.len));
         self.digest = self.digest.wrapping_sub(chunk_hash(key, place));
-        if let Some(bytes) = self.pgs.get_mut(&key.pg) {
-            *bytes = bytes.saturating_sub(u64::from(place.len));
+        if let Some(pg) = self.pgs.get_mut(&key.pg) {
+            pg.chunks -= 1;
+            pg.bytes = pg.bytes.saturating_sub(u64::from(place.len));
+            pg.digest = pg.digest.wrapping_sub(replica_hash(key, place.len));
+            if pg.chunks == 0 {
+                self.pgs.remove(&key.pg);
+            }
         }
         if let Some((chunks, bytes)) = self.live.get_mut(&place.segment) {
             *chunks = chunks.saturating_sub(1);
@@ -52,9 +72,9 @@ impl Usage {
         }
     }
 
-    /// Chunk bytes of a placement group.
-    pub(crate) fn bytes_of(&self, pg: PgId) -> u64 {
-        self.pgs.get(&pg).copied().unwrap_or(0)
+    /// The totals of a placement group.
+    pub(crate) fn of(&self, pg: PgId) -> PgUsage {
+        self.pgs.get(&pg).copied().unwrap_or_default()
     }
 
     /// Number of live chunks in a segment.
@@ -80,6 +100,11 @@ pub(crate) fn chunk_hash(key: ChunkKey, place: ChunkLocation) -> u64 {
         u64::from(place.len),
     ];
     fields.iter().fold(0x9e37_79b9_7f4a_7c15, |sum, field| mix(sum ^ mix(field.wrapping_add(0x9e37_79b9_7f4a_7c15))))
+}
+
+/// Hash of a chunk that ignores its location, so that it is the same on all servers.
+pub(crate) fn replica_hash(key: ChunkKey, len: u32) -> u64 {
+    chunk_hash(key, ChunkLocation { segment: 0, offset: 0, len })
 }
 
 fn mix(mut x: u64) -> u64 {

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::OpenError;
 
 /// Checks the current manifest of every keyspace. A database that does not exist yet passes.
-pub(super) fn verify(database: &Path) -> Result<(), OpenError> {
+pub(crate) fn verify(database: &Path) -> Result<(), OpenError> {
     let keyspaces = match fs::read_dir(database.join("keyspaces")) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         keyspaces => keyspaces,

@@ -145,6 +145,12 @@ variants! {
     SoleRevertTrusted = "sole-revert-trusted",
     /// A standby follows a source that has started from an older copy.
     OlderSourceFollowed = "older-source-followed",
+    /// A chunk store that starts from its manifest takes the index for complete without checking it.
+    IndexTrusted = "index-trusted",
+    /// A chunk store believes its manifest, and never compares the segments with it.
+    ManifestTrusted = "manifest-trusted",
+    /// Records that a start has not verified are never verified.
+    RecordsTrusted = "records-trusted",
 }
 
 #[cfg(not(feature = "broken"))]

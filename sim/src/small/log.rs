@@ -34,7 +34,7 @@ const SEGMENT: u32 = 8 << 10;
 const MAX_IN_FLIGHT_BYTES: usize = 80 << 10;
 
 /// A seeded RNG.
-struct SeededRng(Mutex<SmallRng>);
+pub(super) struct SeededRng(pub(super) Mutex<SmallRng>);
 
 impl env::Rng for SeededRng {
     fn roll(&self) -> u64 {

@@ -5,10 +5,12 @@
 //! - `group/mirrors.rs`: two groups, one mirroring the other.
 //! - `site`: the placement planner, failure detector and fencing, with nodes that fail, are wiped and catch up.
 //! - `log`: a node's Raft log on a disk that crashes.
+//! - `chunks`: a chunk store on such a disk, with stale indexes and damaged segments.
 //! - `lease`: lease expiry.
 //!
 //! Each checks its own invariants. Runs are deterministic, which [`Tally::digest`] verifies.
 
+mod chunks;
 mod group;
 mod lease;
 mod log;
@@ -72,7 +74,7 @@ impl fmt::Display for Tally {
 /// The first violation; a panic counts as one.
 pub fn one(seed: u64) -> Result<Tally, Violation> {
     let mut tally = Tally::default();
-    for machine in [group::run, site::run, log::run, lease::run, group::mirrors::run] {
+    for machine in [group::run, site::run, log::run, lease::run, group::mirrors::run, chunks::run] {
         match catch_unwind(AssertUnwindSafe(|| machine(seed, &mut tally))) {
             Ok(verdict) => verdict?,
             Err(panic) => {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use weft_core::broken::{self, Variant};
+use weft_core::broken::{self, Bug, Variant};
 
 use super::{Tally, one};
 
@@ -26,8 +26,12 @@ pub struct Many {
     #[arg(long)]
     pub jobs: Option<usize>,
     /// Enable a seeded bug: one of the variants of `prove`.
-    #[arg(long = "bug", alias = "broken", value_name = "VARIANT")]
-    pub broken: Option<Variant>,
+    #[arg(long = "bug", alias = "broken", value_name = "VARIANT", value_parser = bug_names())]
+    pub broken: Option<String>,
+}
+
+fn bug_names() -> Vec<&'static str> {
+    Variant::ALL.iter().map(|variant| variant.name()).chain(Bug::ALL.iter().map(|bug| bug.name())).collect()
 }
 
 /// Stop after this many failures: more would add nothing.
@@ -35,8 +39,12 @@ const MAX_FAILURES: usize = 10;
 
 /// Runs the seeds, then prints a summary. Prints a replay command for each failure.
 pub fn run(many: &Many) -> ExitCode {
-    broken::choose(many.broken);
-    let broken = many.broken.map(|variant| format!(" --bug={variant}")).unwrap_or_default();
+    let name = many.broken.as_deref().unwrap_or_default();
+    match name.parse::<Bug>() {
+        Ok(bug) => bug.choose(),
+        Err(_) => broken::choose(name.parse().ok()),
+    }
+    let broken = many.broken.as_ref().map(|variant| format!(" --bug={variant}")).unwrap_or_default();
     let seeds = many.seeds.unwrap_or(if many.minutes.is_some() { u64::MAX } else { 1000 });
     let end = many.from.saturating_add(seeds);
     let limit = many.minutes.map(|minutes| Duration::from_secs_f64(60.0 * minutes.max(0.0)));

@@ -1,13 +1,18 @@
 //! The chunk index: maps each chunk to its location. It can always be rebuilt from the segments.
 
+mod encoding;
+mod growing;
 pub mod memory;
 pub mod sled;
+mod tables;
 
 use std::path::Path;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use weft_core::ids::{ChunkId, PgId, SpaceId};
 
+pub use self::growing::GrowingIndexes;
 pub use self::memory::MemoryIndexes;
 pub use self::sled::SledIndexes;
 pub use crate::deprecated::chunk_index::*;
@@ -45,10 +50,20 @@ pub struct SegmentCheckpoint {
     pub offset: u64,
 }
 
+/// The number of a page of the store's manifest and its contents, or `None` to remove it.
+pub type ManifestPage = (u64, Option<Vec<u8>>);
+
 /// The index could not be read or written. It is discarded and rebuilt from the segments at the next startup.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("chunk index: {0}")]
 pub struct IndexError(pub String);
+
+impl IndexError {
+    /// The index's disk has no space for a commit. The index is intact, and `persist` can be repeated.
+    pub fn full() -> IndexError {
+        IndexError("its disk is full".into())
+    }
+}
 
 /// The index of one chunk store. Writes need not be durable immediately: the index keeps a checkpoint for each segment,
 /// and startup replays the records past it. A crash may lose only whole batches, newest first.
@@ -98,11 +113,43 @@ pub trait ChunkIndex: Send + Sync + 'static {
     /// The index is corrupt.
     fn scan(&self, each: &mut dyn FnMut(ChunkKey, ChunkLocation)) -> Result<(), IndexError>;
 
-    /// Makes all earlier writes durable.
+    /// Makes all earlier writes durable; with a manifest, those up to the last [`stage`](Self::stage).
     ///
     /// # Errors
     /// The disk failed.
     fn persist(&self) -> Result<(), IndexError>;
+
+    /// [`persist`](Self::persist), without blocking the runtime.
+    fn persist_apart(self: Arc<Self>) -> BoxFuture<'static, Result<(), IndexError>> {
+        Box::pin(async move { self.persist() })
+    }
+
+    /// The checkpoint of one segment.
+    ///
+    /// # Errors
+    /// The index is corrupt.
+    fn checkpoint(&self, segment: u64) -> Result<Option<SegmentCheckpoint>, IndexError> {
+        Ok(self.covered()?.into_iter().find(|covered| covered.segment == segment))
+    }
+
+    /// Whether a store of this size should keep a manifest in the index. Always true once it has one.
+    ///
+    /// Such an index is not scanned at startup, so it must promise more. It reopens exactly as it was at a call of
+    /// [`stage`](Self::stage), and it reports damage as an error, never as an absent chunk.
+    fn takes_manifest(&self, _segments: usize, _chunks: u64) -> bool {
+        false
+    }
+
+    /// Changes pages of the manifest, in order, and fixes the state that the next `persist` writes. Does no I/O.
+    fn stage(&self, _pages: Vec<ManifestPage>) {}
+
+    /// Calls `each` for the pages of the manifest, in order.
+    ///
+    /// # Errors
+    /// The index is corrupt.
+    fn manifest(&self, _each: &mut dyn FnMut(u64, &[u8])) -> Result<(), IndexError> {
+        Ok(())
+    }
 }
 
 /// Opens chunk indexes.

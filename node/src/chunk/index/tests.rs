@@ -93,3 +93,82 @@ async fn sled_index_detects_a_corrupt_value() {
     assert!(index.scan(&mut |_, _| ()).is_err());
     assert!(index.list(PgId(1), None, 3).is_err());
 }
+
+#[tokio::test]
+async fn growing_index_meets_the_contract_in_each_phase() {
+    for phase in 0..3 {
+        let root = tempfile::tempdir().unwrap();
+        let index = GrowingIndexes::new(root.path(), 1 << 20).open(Path::new("index")).await.unwrap();
+        if phase > 0 {
+            index.stage(vec![(0, Some(vec![1]))]);
+        }
+        if phase > 1 {
+            index.persist().unwrap();
+        }
+        exercise(&index);
+    }
+}
+
+#[tokio::test]
+async fn a_large_index_reopens_exactly_as_it_was_staged() {
+    let root = tempfile::tempdir().unwrap();
+    let indexes = GrowingIndexes::new(root.path(), 1 << 20);
+    let model = memory::MemoryIndex::default();
+    let all = |index: &dyn ChunkIndex| index.list(PgId(1), None, 1000).unwrap();
+
+    for round in 0..12 {
+        let index = indexes.open(Path::new("index")).await.unwrap();
+        assert_eq!(all(&*index), all(&model));
+        assert!((0..60).all(|n| index.get(key(1, n)) == model.get(key(1, n))));
+
+        let changes: Vec<_> =
+            (0..20).map(|n| (key(1, (n * 7 + round) % 60), (n % 3 > 0).then(|| place(round)))).collect();
+        index.write(&changes, &[]).unwrap();
+        model.write(&changes, &[]).unwrap();
+        index.stage(vec![(0, Some(vec![1]))]);
+        assert_eq!(all(&*index), all(&model));
+
+        index.write(&[(key(1, 99), Some(place(0)))], &[]).unwrap();
+        index.persist().unwrap();
+    }
+}
+
+/// A start does not scan such an index, and relies on this.
+#[tokio::test]
+async fn a_large_index_with_a_damaged_table_gives_errors_and_no_wrong_answers() {
+    let root = tempfile::tempdir().unwrap();
+    let indexes = GrowingIndexes::new(root.path(), 1 << 20);
+    let index = indexes.open(Path::new("index")).await.unwrap();
+    let chunks: Vec<_> = (0..20).map(|n| (key(1, n), place(n))).collect();
+    chunks.iter().for_each(|(key, place)| index.write(&[(*key, Some(*place))], &[]).unwrap());
+    index.stage(vec![(0, Some(vec![1]))]);
+    index.persist().unwrap();
+    drop(index);
+
+    let mut tables = std::fs::read_dir(root.path().join("index/tables/keyspaces/1/tables")).unwrap();
+    let table = tables.next().unwrap().unwrap().path();
+    let intact = std::fs::read(&table).unwrap();
+    for at in (0..intact.len()).step_by(23) {
+        let mut damaged = intact.clone();
+        damaged[at] ^= 1;
+        std::fs::write(&table, damaged).unwrap();
+
+        let Ok(index) = indexes.open(Path::new("index")).await else { continue };
+        assert!(index.list(PgId(1), None, 99).ok().is_none_or(|listed| listed == chunks), "byte {at}");
+        for (key, place) in &chunks {
+            assert!(index.get(*key).ok().is_none_or(|found| found == Some(*place)), "byte {at}");
+        }
+    }
+
+    std::fs::write(&table, intact).unwrap();
+    assert!(indexes.open(Path::new("index")).await.is_ok());
+    std::fs::remove_file(table).unwrap();
+    assert!(indexes.open(Path::new("index")).await.is_err());
+}
+
+#[test]
+fn two_nodes_cannot_share_an_index_directory() {
+    let root = tempfile::tempdir().unwrap();
+    let _first = GrowingIndexes::apart(root.path(), 1 << 20).unwrap();
+    assert!(GrowingIndexes::apart(root.path(), 1 << 20).is_err());
+}

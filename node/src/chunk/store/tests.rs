@@ -10,6 +10,7 @@ use super::*;
 use crate::chunk::index::{IndexError, MemoryIndexes, SegmentCheckpoint, SledIndexes, memory::MemoryIndex};
 use crate::disk::MemDisk;
 
+mod large;
 mod quarantine;
 mod replace;
 
@@ -227,7 +228,7 @@ async fn full_segments_are_sealed_and_an_index_is_rebuilt_from_their_tables() {
     mem.crash(1);
     check("after a crash").await;
     disk.write_small(Path::new("chunks/index-untrusted"), b"").await.unwrap();
-    check("after an interrupted recovery").await;
+    check("marked as untrusted").await;
 }
 
 /// The digest detects an index that silently lost some chunks and gained others.
