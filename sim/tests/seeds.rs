@@ -122,6 +122,12 @@ fn nodes_with_slow_disks_join_catch_up_restart_and_drain() {
 }
 
 #[test]
+fn a_bad_disk_is_reported_and_returns() {
+    let (ok, said) = weft_sim(&["run", "--seeds", "1", "--from", &first_seed(), "--drill", "bad-disk"]);
+    assert!(ok && count(&said, "slow_disks") == 1 && count(&said, "reads") > 0, "{said}");
+}
+
+#[test]
 fn a_standby_keeps_what_its_source_has_forgotten() {
     let (ok, said) = weft_sim(&["run", "--seeds", "1", "--from", &first_seed(), "--drill", "older-source"]);
     assert!(ok && count(&said, "restores") == 1 && count(&said, "reads") > 0, "{said}");

@@ -20,6 +20,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} cannot write to its disk. See the runbook."
+      - alert: WeftDiskDegraded
+        expr: weft_disk_degraded == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} hangs, stays slow or has many read errors. See the runbook."
       - alert: WeftChunksUnrecoverable
         expr: weft_chunks_unhealed > 0
         for: 10m

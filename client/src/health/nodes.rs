@@ -11,7 +11,8 @@ pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
         let report = state.reports.get(&node.id);
         // A drained node holds nothing, so it may be switched off.
         if !node.draining || state.assignments(node.id) > 0 {
-            problems.extend(availability(node, report));
+            let degraded = state.findings.get(&node.id).and_then(|findings| findings.disk_degraded.clone());
+            problems.extend(availability(node, report, degraded));
         }
 
         let Some(report) = report else { continue };
@@ -23,7 +24,7 @@ pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
 }
 
 /// The main reason why a node is not fully in service, if any.
-fn availability(node: &Node, report: Option<&NodeReport>) -> Option<Problem> {
+fn availability(node: &Node, report: Option<&NodeReport>, degraded: Option<String>) -> Option<Problem> {
     let cause = report.and_then(|report| report.disk_failed.clone());
     let status = node.status;
     let addr = node.addr.clone();
@@ -31,6 +32,9 @@ fn availability(node: &Node, report: Option<&NodeReport>) -> Option<Problem> {
     match status {
         // The node reports a failed disk before the cluster map shows it.
         _ if cause.is_some() => Some(Problem::DiskFailed { node, addr, cause }),
+        NodeStatus::Up | NodeStatus::Failed if degraded.is_some() => {
+            degraded.map(|cause| Problem::DiskDegraded { node, addr, cause, is_evicted: status == NodeStatus::Failed })
+        }
         NodeStatus::Failed => Some(Problem::DiskFailed { node, addr, cause: None }),
         NodeStatus::Away => Some(Problem::NodeDown { node, addr }),
         NodeStatus::Full => Some(Problem::NodeFull { node, addr }),

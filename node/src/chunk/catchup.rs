@@ -21,7 +21,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, StreamExt};
+use futures::future::try_join_all;
+use futures::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::ids::{PgEpoch, PgId, ReplicaId};
@@ -31,11 +32,14 @@ use weft_core::site::{ClusterMap, MemberState, Pg, PgMember};
 use super::compare::{self, Page, Source};
 use super::digest::SortKey;
 use super::fetch::{Fetched, fetch, is_of_failed_disk};
+use super::fetch_batch::{Batch, batches, fetch_batch};
 use super::index::ChunkKey;
 use super::server::Shared;
 
 /// Concurrent chunk fetches.
 pub(super) const CONCURRENT_FETCHES: usize = 4;
+/// One batch of small chunks is read while another is written.
+const CONCURRENT_BATCHES: usize = 2;
 /// Maximum number of missing chunks kept in memory. At the limit they are fetched before the comparison continues.
 /// Small in tests, so that they reach it.
 const MAX_MISSING: usize = if cfg!(test) { 16 } else { 65_536 };
@@ -373,14 +377,22 @@ impl Sources<'_> {
     async fn page_of(&self, member: PgMember, after: Option<SortKey>) -> Result<(Page, Source), Refusal> {
         if member.state == MemberState::Serving {
             let source = Source::complete(member.replica, self.map_version);
-            match compare::page(self.shared, self.pg, source, after).await {
+            match self.compare(source, after).await {
                 Err(Refusal::Busy { .. }) => {}
                 answer => return answer.map(|page| (page, source)),
             }
         }
 
         let source = Source::partial(member.replica);
-        Ok((compare::page(self.shared, self.pg, source, after).await?, source))
+        Ok((self.compare(source, after).await?, source))
+    }
+
+    /// Equal running digests spare the walk through a group that has not changed during an outage.
+    async fn compare(&self, source: Source, after: Option<SortKey>) -> Result<Page, Refusal> {
+        if after.is_none() && compare::difference(self.shared, self.pg.id, source).await? == Some(0) {
+            return Ok(Page { end: true, ..Page::default() });
+        }
+        compare::page(self.shared, self.pg, source, after).await
     }
 }
 
@@ -389,6 +401,8 @@ impl Sources<'_> {
 /// # Errors
 /// The local store rejects a write.
 async fn fetch_missing(shared: &Shared, pg: &Pg) -> Result<usize, Refusal> {
+    fetch_small(shared, pg).await;
+
     let lacking = shared.catch_up.with_progress(pg, |progress| progress.lacking.clone()).unwrap_or_default();
     let fetches = lacking.into_iter().map(|(key, len)| async move {
         if !is_current(shared, pg) {
@@ -396,7 +410,7 @@ async fn fetch_missing(shared: &Shared, pg: &Pg) -> Result<usize, Refusal> {
         }
         match fetch(shared, pg, key, len).await {
             Fetched::Intact(chunk) => {
-                shared.store.put(chunk).await?;
+                shared.put(chunk).await?;
                 shared.catch_up.remove_missing(pg, key, Some(len));
             }
             // Deleted between the listing and the fetch.
@@ -424,6 +438,32 @@ async fn fetch_missing(shared: &Shared, pg: &Pg) -> Result<usize, Refusal> {
         }
     }
     failed.map_or(Ok(left), Err)
+}
+
+/// Fetches small chunks in batches. Whatever fails stays on the missing list.
+async fn fetch_small(shared: &Shared, pg: &Pg) {
+    let serving = pg.members.iter().filter(|member| member.state == MemberState::Serving);
+    let sources: Vec<ReplicaId> = serving.map(|member| member.replica).collect();
+    for source in sources {
+        let batches = shared.catch_up.with_progress(pg, |progress| batches(&progress.lacking)).unwrap_or_default();
+        let copies = stream::iter(batches).map(|batch| copy_batch(shared, pg, batch, source));
+        if let Err(why) = copies.buffer_unordered(CONCURRENT_BATCHES).try_collect::<()>().await {
+            tracing::debug!(pg = %pg.id, %source, %why, "cannot copy a batch of chunks");
+        }
+    }
+}
+
+async fn copy_batch(shared: &Shared, pg: &Pg, batch: Batch, source: ReplicaId) -> Result<(), Refusal> {
+    if !is_current(shared, pg) {
+        return Err(Refusal::StalePlacement { pg: pg.id, epoch: pg.epoch });
+    }
+
+    let puts = fetch_batch(shared, batch, source).await?.into_iter().map(|chunk| async move {
+        let key = chunk.key;
+        let len = chunk.data.len() as u32;
+        shared.put(chunk).await.map(|()| shared.catch_up.remove_missing(pg, key, Some(len)))
+    });
+    try_join_all(puts).await.map(drop)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
-use weft_core::ids::{ChunkId, ClientId, PgId, ReplicaId, SpaceId};
+use weft_core::ids::{ChunkId, PgId, ReplicaId, SpaceId};
 use weft_core::machine::ReferencedChunk;
 use weft_core::refusal::Refusal;
 use weft_core::site::{MemberState, Node, NodeStatus};
@@ -15,7 +15,7 @@ use weft_proto::link::MESSAGE_LIMIT;
 use weft_proto::pb;
 use weft_proto::pb::fsck_client::FsckClient;
 
-use super::digest::SortKey;
+use super::digest::before;
 use super::fetch::{answered, chunk_ref, envelope};
 use super::forward::peer;
 use super::index::ChunkKey;
@@ -178,15 +178,6 @@ async fn damaged_on(peers: &Peers, server: ReplicaId) -> Result<Vec<ChunkKey>, R
 
 fn silent(server: ReplicaId, refusal: &Refusal) -> String {
     format!("node {} does not say which chunks it has: {refusal}", server.node)
-}
-
-/// The preceding key, if there is one.
-fn before((space, chunk): SortKey) -> Option<SortKey> {
-    Some(match (chunk.client.0.checked_sub(1), chunk.counter.checked_sub(1)) {
-        (_, Some(counter)) => (space, ChunkId { counter, ..chunk }),
-        (Some(client), None) => (space, ChunkId { client: ClientId(client), counter: u64::MAX }),
-        (None, None) => (SpaceId(space.0.checked_sub(1)?), ChunkId { client: ClientId(u64::MAX), counter: u64::MAX }),
-    })
 }
 
 #[cfg(test)]

@@ -1,28 +1,22 @@
-//! Anti-entropy: finds chunks that other members have and this server lacks.
+//! Compares this server's chunks of a placement group with another member's.
 //!
-//! A page of a member's range digests is compared with the local ones, and ids are listed only where they differ. A
-//! serving member compares itself with all others periodically and right after startup, because a corrupt index or
-//! segment may have lost chunks. A chunk is fetched if two rounds, some time apart and at the same epoch with all
-//! members serving, find it missing, unless it is garbage that the others have not deleted yet (`orphans.rs`).
+//! The running digests show whether they differ. To find where, a page of the member's range digests is compared with
+//! the local ones, and ids are listed only where those differ. Chunks that the member lacks may be garbage whose
+//! deletion this server has missed, so they go on the orphan scan's agenda.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::collections::BTreeMap;
 
-use tokio::time::Instant;
-use weft_core::ids::{ChunkId, ClientId, PgEpoch, PgId, ReplicaId, SpaceId};
+use weft_core::ids::{ChunkId, ClientId, PgId, ReplicaId, SpaceId};
 use weft_core::limits::MAX_CHUNK;
 use weft_core::refusal::Refusal;
-use weft_core::site::{MemberState, Pg};
+use weft_core::site::Pg;
 use weft_proto::pb;
 
 use super::digest::{self, SortKey};
 use super::fetch::{answered, chunk_ref, envelope, malformed};
 use super::forward::peer;
 use super::index::ChunkKey;
-use super::orphans;
-use super::repair_queue::Defect;
+use super::orphans::Span;
 use super::server::Shared;
 
 /// Ranges per request, and chunks per range.
@@ -30,10 +24,6 @@ const RANGES: u32 = 64;
 const CHUNKS_PER_RANGE: u32 = 256;
 /// Ids per list request where digests differ.
 const IDS_PER_PAGE: u32 = 512;
-/// Maximum number of missing chunks remembered between two rounds.
-const MAX_MISSING: usize = 16_384;
-/// Retry interval while a placement group is degraded or a member does not answer.
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A member whose chunks are listed.
 #[derive(Clone, Copy, Debug)]
@@ -85,22 +75,24 @@ impl Page {
     }
 }
 
+/// The local running digest minus a member's: zero if both have the same chunks, and unchanged by a chunk that both
+/// store or delete. `None` if the member's release keeps none.
+///
+/// # Errors
+/// The member does not answer.
+pub(crate) async fn difference(shared: &Shared, pg: PgId, source: Source) -> Result<Option<u64>, Refusal> {
+    let request = pb::DigestRequest { total_only: true, ranges: 1, chunks_each: 1, ..digest_request(pg, source, None) };
+    let mut client = peer(&shared.peers, source.replica)?;
+    let reply = answered(client.digest(request)).await?.into_inner();
+    Ok(reply.total.map(|total| shared.store.usage_of(pg).digest.wrapping_sub(total.digest)))
+}
+
 /// Compares the page of a member's ids that follows `after` with the local store.
 ///
 /// # Errors
 /// The member does not answer, or its reply is malformed.
 pub(crate) async fn page(shared: &Shared, pg: &Pg, source: Source, after: Option<SortKey>) -> Result<Page, Refusal> {
-    let request = pb::DigestRequest {
-        envelope: Some(pb::Envelope { map_version: source.map_version, ..envelope() }),
-        pg: pg.id.0,
-        after_space: after.map_or(0, |(space, _)| space.0),
-        after: after.map(|(_, chunk)| chunk_ref(chunk)),
-        ranges: RANGES,
-        chunks_each: CHUNKS_PER_RANGE,
-        to_node: source.replica.node.0,
-        to_incarnation: source.replica.incarnation.0,
-        partial: source.is_partial,
-    };
+    let request = digest_request(pg.id, source, after);
     let mut client = peer(&shared.peers, source.replica)?;
     let reply = answered(client.digest(request)).await?.into_inner();
     let mut out = Page { last: after, end: reply.end, ..Page::default() };
@@ -115,15 +107,25 @@ pub(crate) async fn page(shared: &Shared, pg: &Pg, source: Source, after: Option
         let here = digest::range(&shared.store, pg.id, out.last, last).await?;
         if (here.chunks, here.digest) != (range.chunks, range.digest) {
             let missing = &mut out.missing;
+            let mut common = 0;
             list(shared, pg.id, source, out.last, last, |key, len| {
-                if !shared.store.has(key)? {
-                    missing.push((key, len));
+                match shared.store.has(key)? {
+                    true => common += 1,
+                    false => missing.push((key, len)),
                 }
                 Ok(())
             })
             .await?;
+
+            if common < here.chunks && !source.is_partial {
+                shared.agenda.lock().add(Span { pg: pg.id, after: out.last, last });
+            }
         }
         out.last = Some(last);
+    }
+
+    if out.end && !source.is_partial && !shared.store.list(pg.id, out.last, 1)?.is_empty() {
+        shared.agenda.lock().add(Span::rest(pg.id, out.last));
     }
     Ok(out)
 }
@@ -176,100 +178,24 @@ pub(crate) async fn list(
     }
 }
 
+fn digest_request(pg: PgId, source: Source, after: Option<SortKey>) -> pb::DigestRequest {
+    pb::DigestRequest {
+        envelope: Some(pb::Envelope { map_version: source.map_version, ..envelope() }),
+        pg: pg.0,
+        after_space: after.map_or(0, |(space, _)| space.0),
+        after: after.map(|(_, chunk)| chunk_ref(chunk)),
+        ranges: RANGES,
+        chunks_each: CHUNKS_PER_RANGE,
+        to_node: source.replica.node.0,
+        to_incarnation: source.replica.incarnation.0,
+        partial: source.is_partial,
+        total_only: false,
+    }
+}
+
 fn at(space: u64, chunk: &Option<pb::ChunkRef>) -> Result<SortKey, Refusal> {
     let chunk = chunk.as_ref().ok_or_else(|| malformed("a chunk without an id"))?;
     Ok((SpaceId(space), ChunkId { client: ClientId(chunk.client), counter: chunk.counter }))
-}
-
-/// Chunks missing in the last round, with the time they were first missed and their group's epoch.
-type MissingSince = BTreeMap<ChunkKey, (Instant, PgEpoch)>;
-
-/// Compares until shutdown. `every` is the interval between rounds; zero disables all but the first. `settle` is how
-/// long a chunk must stay missing before it is repaired.
-pub(crate) async fn run(shared: Arc<Shared>, every: Duration, settle: Duration) {
-    let mut seen = MissingSince::new();
-    let mut since: Option<Instant> = None;
-    loop {
-        let due = since.is_none_or(|since| !every.is_zero() && since.elapsed() >= every);
-        let wait = if !due && seen.is_empty() {
-            every.saturating_sub(since.map_or(Duration::ZERO, |since| since.elapsed()))
-        } else if round(&shared, &mut seen, settle).await {
-            since = Some(Instant::now());
-            shared.healer.compared.fetch_add(1, Ordering::Relaxed);
-            if seen.is_empty() { every } else { settle }
-        } else {
-            RETRY_INTERVAL
-        };
-        // Always pause, even if the configured interval is zero.
-        tokio::time::sleep(wait.max(RETRY_INTERVAL)).await;
-    }
-}
-
-/// Compares every group whose members are all serving. Returns false if a group is degraded or a member did not answer.
-async fn round(shared: &Shared, seen: &mut MissingSince, settle: Duration) -> bool {
-    let map = shared.map.get();
-    let serves = |member: &weft_core::site::PgMember| member.state == MemberState::Serving;
-    let ours = |pg: &&Pg| pg.members.iter().any(|member| member.replica == shared.replica);
-    let mut all = map.version > 0;
-    for pg in map.pgs.iter().filter(ours) {
-        if !pg.members.iter().all(serves) {
-            all = false;
-            continue;
-        }
-        match compare_group(shared, pg, map.version, seen, settle).await {
-            Ok(()) => {}
-            Err(refusal) => {
-                tracing::debug!(pg = %pg.id, why = %refusal, "replica comparison failed; will retry");
-                all = false;
-            }
-        }
-    }
-    all
-}
-
-/// Compares one group with each of its other members.
-async fn compare_group(
-    shared: &Shared,
-    pg: &Pg,
-    map_version: u64,
-    seen: &mut MissingSince,
-    settle: Duration,
-) -> Result<(), Refusal> {
-    let others = pg.members.iter().map(|member| member.replica).filter(|replica| *replica != shared.replica);
-    let mut missing = BTreeSet::new();
-    for source in others {
-        let mut after = None;
-        loop {
-            if shared.map.pg(pg.id).is_none_or(|now| now.epoch != pg.epoch) {
-                return Err(Refusal::StalePlacement { pg: pg.id, epoch: pg.epoch });
-            }
-            let page = page(shared, pg, Source::complete(source, map_version), after).await?;
-            missing.extend(page.missing);
-            if page.end || missing.len() >= MAX_MISSING {
-                break;
-            }
-            after = page.last;
-        }
-    }
-    let now = Instant::now();
-    let keys: BTreeSet<ChunkKey> = missing.iter().map(|(key, _)| *key).collect();
-    seen.retain(|key, (_, epoch)| key.pg != pg.id || (keys.contains(key) && *epoch == pg.epoch));
-    let mut lost = Vec::new();
-    for (key, len) in missing {
-        match seen.get(&key) {
-            Some((first, _)) if now.duration_since(*first) >= settle => {
-                seen.remove(&key);
-                lost.push((key, len));
-            }
-            Some(_) => {}
-            None if seen.len() < MAX_MISSING => drop(seen.insert(key, (now, pg.epoch))),
-            None => {}
-        }
-    }
-    for (key, len) in orphans::without_garbage(shared, lost).await {
-        shared.healer.report(key, Defect::Missing { len });
-    }
-    Ok(())
 }
 
 #[cfg(test)]

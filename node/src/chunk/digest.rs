@@ -4,10 +4,10 @@
 //! same ranges over its own chunks. Ids are listed only where the digests differ. A digest is the sum of one hash per
 //! chunk, so it is independent of order, and two different sets collide with probability 2^-64.
 
-use weft_core::ids::{ChunkId, PgId, SpaceId};
+use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
 use weft_core::refusal::Refusal;
 
-use super::index::{ChunkKey, ChunkLocation};
+use super::index::ChunkKey;
 use super::store::Store;
 use super::usage;
 
@@ -28,9 +28,13 @@ pub(crate) struct Range {
     pub(crate) digest: u64,
 }
 
-/// Hash of a chunk. It ignores the location, so it is the same on all servers.
-fn chunk_hash(key: ChunkKey, len: u32) -> u64 {
-    usage::chunk_hash(key, ChunkLocation { segment: 0, offset: 0, len })
+/// The preceding key, if there is one.
+pub(super) fn before((space, chunk): SortKey) -> Option<SortKey> {
+    Some(match (chunk.client.0.checked_sub(1), chunk.counter.checked_sub(1)) {
+        (_, Some(counter)) => (space, ChunkId { counter, ..chunk }),
+        (Some(client), None) => (space, ChunkId { client: ClientId(client), counter: u64::MAX }),
+        (None, None) => (SpaceId(space.0.checked_sub(1)?), ChunkId { client: ClientId(u64::MAX), counter: u64::MAX }),
+    })
 }
 
 /// Returns up to `ranges` ranges of `each` chunks following `after`, and whether they reach the group's last chunk.
@@ -100,5 +104,5 @@ pub(crate) async fn range(
 fn add(range: &mut Range, key: ChunkKey, len: u32) {
     range.last = (key.space, key.chunk);
     range.chunks += 1;
-    range.digest = range.digest.wrapping_add(chunk_hash(key, len));
+    range.digest = range.digest.wrapping_add(usage::replica_hash(key, len));
 }

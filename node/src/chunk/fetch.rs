@@ -123,15 +123,7 @@ pub(crate) async fn read_from_member(
     source: ReplicaId,
     reach: pb::Reach,
 ) -> Result<NewChunk, Refusal> {
-    let request = pb::GetRequest {
-        envelope: Some(envelope()),
-        space: key.space.0,
-        chunk: Some(chunk_ref(key.chunk)),
-        pg: key.pg.0,
-        offset: 0,
-        len,
-        reach: reach.into(),
-    };
+    let request = whole_chunk(key, len, reach);
     let mut client = peer(peers, source)?;
     let mut pieces = answered(client.get(request)).await?.into_inner();
     let mut data = BytesMut::with_capacity(len as usize);
@@ -153,6 +145,19 @@ pub(crate) async fn read_from_member(
     match first_bad_block(key.chunk, 0, &data, &sums) {
         None if data.len() == len as usize => Ok(NewChunk { key, uploader, data: data.freeze(), sums }),
         _ => Err(Refusal::BadSum { what: format!("chunk {} from {source}", key.chunk) }),
+    }
+}
+
+/// The request for a whole chunk of `len` bytes.
+pub(super) fn whole_chunk(key: ChunkKey, len: u32, reach: pb::Reach) -> pb::GetRequest {
+    pb::GetRequest {
+        envelope: Some(envelope()),
+        space: key.space.0,
+        chunk: Some(chunk_ref(key.chunk)),
+        pg: key.pg.0,
+        offset: 0,
+        len,
+        reach: reach.into(),
     }
 }
 

@@ -33,7 +33,7 @@ pub(super) async fn gather(shared: &Shared, pg: &Pg, member: ReplicaId) -> Resul
 
 async fn copy(shared: &Shared, member: ReplicaId, key: ChunkKey, len: u32) -> Result<(), Refusal> {
     let refusal = match fetch_from(shared, key, len, member).await {
-        Ok(chunk) => return shared.store.put(chunk).await,
+        Ok(chunk) => return shared.put(chunk).await,
         Err(refusal) => refusal,
     };
 

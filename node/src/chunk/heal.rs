@@ -190,15 +190,20 @@ async fn try_one(shared: &Shared, key: ChunkKey, defect: Defect) {
 
 /// Verifies a chunk on disk, and replaces it if it is corrupt.
 async fn repair_corrupt(shared: &Shared, key: ChunkKey) -> Result<Outcome, Refusal> {
-    match shared.store.verify(key).await {
+    let is_unreadable = match shared.store.verify(key).await {
         Ok(_) | Err(Refusal::NoChunk) => return Ok(Outcome::NotNeeded),
-        Err(Refusal::BadSum { .. } | Refusal::DiskFailed { .. }) => {}
+        Err(Refusal::BadSum { .. }) => false,
+        Err(Refusal::DiskFailed { .. }) => true,
         Err(why) => return Err(why),
-    }
+    };
     if shared.healer.list.lock().confirmed(key) {
         shared.healer.count(key, Defect::Damaged);
     }
     let Some((place, sums)) = shared.store.location_and_sums(key).await? else { return Ok(Outcome::NotNeeded) };
+    // A readable header rules out causes other than the medium, such as a missing file or a lack of descriptors.
+    if is_unreadable && sums.is_some() {
+        shared.disk_health.note_unreadable(place.segment);
+    }
     let Some(pg) = shared.map.pg(key.pg) else {
         let why = Refusal::Unknown { why: format!("{} is not in the cluster map", key.pg) };
         return Ok(Outcome::Failed { no_intact_copy: true, why });
@@ -227,7 +232,7 @@ async fn repair_missing(shared: &Shared, key: ChunkKey, len: u32) -> Result<Outc
     let member = |pg: &weft_core::site::Pg| pg.members.iter().any(|member| member.replica == shared.replica);
     let Some(pg) = shared.map.pg(key.pg).filter(member) else { return Ok(Outcome::NotNeeded) };
     match fetch(shared, &pg, key, len).await {
-        Fetched::Intact(chunk) => shared.store.put(chunk).await.map(|()| Outcome::Healed),
+        Fetched::Intact(chunk) => shared.put(chunk).await.map(|()| Outcome::Healed),
         Fetched::Gone => Ok(Outcome::NotNeeded),
         Fetched::Unavailable { all_answered, why } => Ok(Outcome::Failed { no_intact_copy: all_answered, why }),
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{try_join, try_join_all};
 use futures::stream::{self, Stream, StreamExt};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 use weft_core::access::capability::{Asked, Capability, READ, TICKETED, WRITE};
 use weft_core::checksum::first_bad_block;
@@ -65,6 +66,8 @@ pub struct Counters {
     pub not_trusted: AtomicU64,
     /// Chunks deleted because this server left their placement group.
     pub left: AtomicU64,
+    /// Chunks read from the index to answer comparisons.
+    pub digested: AtomicU64,
 }
 
 /// The gRPC service.
@@ -94,9 +97,11 @@ impl ChunkService {
             });
         }
         let _turn = shared.admission.read(len).await?;
+        let began = Instant::now();
         let blocks = reader.read(0, len).await.inspect_err(|refusal| shared.healer.on_read_error(key, refusal))?;
         shared.counters.gets.fetch_add(1, Ordering::Relaxed);
         shared.counters.get_bytes.fetch_add(len.into(), Ordering::Relaxed);
+        shared.disk_health.note_read(blocks.data.len(), began.elapsed());
         Ok((blocks.data, blocks.sums))
     }
 }
@@ -297,7 +302,7 @@ async fn put(shared: &Shared, mut request: pb::PutRequest) -> Result<u32, Refusa
     let sums = if request.forward { request.sums.clone() } else { std::mem::take(&mut request.sums) };
     let chunk = NewChunk { key, uploader, data: request.data.clone(), sums };
     let here = async {
-        let stored = tokio::time::timeout(within, shared.store.put(chunk)).await;
+        let stored = tokio::time::timeout(within, shared.put(chunk)).await;
         stored.unwrap_or_else(|_| Err(Refusal::Unknown { why: "disk write timed out".into() }))
     };
     let there = try_join_all(others.iter().map(|other| forward(&shared.peers, *other, &request, within)));
@@ -389,10 +394,12 @@ pub(super) fn holding(
 }
 
 async fn piece(shared: Arc<Shared>, reader: Arc<ChunkReader>, at: u32, end: u32) -> Result<pb::GetPiece, Refusal> {
+    let began = Instant::now();
     let blocks = reader.read(at, end.min(at.saturating_add(PIECE))).await;
     // Corruption found by a read is queued for repair immediately. The client retries on another member.
     let blocks = blocks.inspect_err(|refusal| shared.healer.on_read_error(reader.key(), refusal))?;
     shared.counters.get_bytes.fetch_add(blocks.data.len() as u64, Ordering::Relaxed);
+    shared.disk_health.note_read(blocks.data.len(), began.elapsed());
     Ok(pb::GetPiece {
         offset: blocks.offset,
         data: blocks.data,
@@ -462,6 +469,13 @@ async fn digest(shared: &Shared, request: pb::DigestRequest) -> Result<pb::Diges
     if !request.partial {
         check_not_reverted(shared, PgId(request.pg))?;
     }
+
+    if request.total_only {
+        let usage = shared.store.usage_of(PgId(request.pg));
+        let total = pb::RangeDigest { chunks: usage.chunks, digest: usage.digest, ..pb::RangeDigest::default() };
+        return Ok(pb::DigestReply { total: Some(total), ..pb::DigestReply::default() });
+    }
+
     let after = request.after.map(|after| {
         let chunk = ChunkId { client: ClientId(after.client), counter: after.counter };
         (SpaceId(request.after_space), chunk)
@@ -469,13 +483,14 @@ async fn digest(shared: &Shared, request: pb::DigestRequest) -> Result<pb::Diges
     let ranges = (request.ranges as usize).clamp(1, MAX_RANGES);
     let each = (request.chunks_each as usize).clamp(1, MAX_LIST);
     let (ranges, end) = digest::ranges(&shared.store, PgId(request.pg), after, ranges, each).await?;
+    shared.counters.digested.fetch_add(ranges.iter().map(|range| range.chunks).sum(), Ordering::Relaxed);
     let ranges = ranges.into_iter().map(|range| pb::RangeDigest {
         last_space: range.last.0.0,
         last: Some(pb::ChunkRef { client: range.last.1.client.0, counter: range.last.1.counter }),
         chunks: range.chunks,
         digest: range.digest,
     });
-    Ok(pb::DigestReply { ranges: ranges.collect(), end })
+    Ok(pb::DigestReply { ranges: ranges.collect(), end, total: None })
 }
 
 /// Handles a client's report of corruption. The report is not trusted: the chunk is queued for verification.

@@ -37,6 +37,7 @@ mod catchup;
 mod census;
 mod fake_meta;
 mod heal;
+mod periodic;
 
 const PG: PgId = PgId(4);
 const SPACE: SpaceId = SpaceId(9);
@@ -554,22 +555,22 @@ async fn a_former_member_deletes_its_chunks_once_all_members_have_them() {
     three.next();
     three.nodes.iter().for_each(|node| node.map.offer(without_third(&three, Behind)));
     three.grant(Duration::from_secs(60));
-    super::orphans::walk(&server.shared, Duration::ZERO, left, Duration::ZERO).await;
+    super::orphans::hand_over::walk(&server.shared, Duration::ZERO, left, Duration::ZERO).await;
     assert!(three.has(2, 0), "another member is still backfilling");
     three.next();
     three.nodes.iter().for_each(|node| node.map.offer(without_third(&three, Serving)));
     three.version += 1;
     three.grant(Duration::from_secs(60));
-    super::orphans::walk(&server.shared, Duration::ZERO, left, Duration::ZERO).await;
+    super::orphans::hand_over::walk(&server.shared, Duration::ZERO, left, Duration::ZERO).await;
     assert!(three.has(2, 0), "the lease is for a map that this server does not have");
     three.nodes.iter().for_each(|node| node.map.offer(without_third(&three, Serving)));
-    super::orphans::walk(&server.shared, Duration::ZERO, left, Duration::from_secs(600)).await;
+    super::orphans::hand_over::walk(&server.shared, Duration::ZERO, left, Duration::from_secs(600)).await;
     assert!(three.has(2, 0), "still within the grace period");
 
     let lost = ChunkKey { pg: PG, space: SPACE, chunk: ChunkId { client: ClientId(7), counter: 5 } };
     three.nodes[0].server.shared.store.delete(lost).await.unwrap();
-    super::orphans::walk(&server.shared, Duration::ZERO, left, Duration::ZERO).await;
+    super::orphans::hand_over::walk(&server.shared, Duration::ZERO, left, Duration::ZERO).await;
     assert!((0..20).all(|counter| three.has(2, counter) == (counter == 5) && three.has(0, counter)));
-    super::orphans::walk(&server.shared, Duration::ZERO, left, Duration::ZERO).await;
+    super::orphans::hand_over::walk(&server.shared, Duration::ZERO, left, Duration::ZERO).await;
     assert!(!three.has(2, 5), "both members have it now");
 }

@@ -11,7 +11,7 @@
 //!   (neither state copies chunks) and all confirm at the same epoch. A member that joins or returns at a later epoch
 //!   copies only from members that have adopted that epoch, and those confirmed earlier. A replica that reappears in
 //!   another way (a put delayed beyond the grace period, the disk of a former member) is found by the orphan scan
-//!   (`chunk/orphans.rs`).
+//!   (`chunk/orphans/`).
 //!
 //! If a member is down or its disk has failed, the others still delete their replicas, so deletions free space while a
 //! node is missing. The tombstone stays until that member has confirmed too.

@@ -46,14 +46,30 @@ pub(super) async fn answer(
     let ask = async {
         let age = age_of_era(era, group.settled_now(), group.open_for());
         let may_lack_references = era != 0 && is_recent(age, storage).await?;
-        group.read(|view| deletable(view, SpaceId(wire.space), &chunks, group.stamp(), may_lack_references)).await
+        let space = SpaceId(wire.space);
+        let read = group.read(|view| {
+            let garbage = deletable(view, space, &chunks, group.stamp(), may_lack_references)?;
+            Ok(pb::GarbageReply { garbage: to_wire(&garbage), referenced: to_wire(&referenced(view, space, &chunks)?) })
+        });
+        read.await
     };
-    let found = match tokio::time::timeout(TIMEOUT, ask).await {
-        Ok(found) => found?,
-        Err(_) => return Err(Refusal::Unknown { why: "the query timed out".into() }),
-    };
-    let garbage = found.iter().map(|chunk| pb::ChunkRef { client: chunk.client.0, counter: chunk.counter });
-    Ok(pb::GarbageReply { garbage: garbage.collect() })
+    let answer = tokio::time::timeout(TIMEOUT, ask).await;
+    answer.unwrap_or_else(|_| Err(Refusal::Unknown { why: "the query timed out".into() }))
+}
+
+fn to_wire(chunks: &[ChunkId]) -> Vec<pb::ChunkRef> {
+    chunks.iter().map(|chunk| pb::ChunkRef { client: chunk.client.0, counter: chunk.counter }).collect()
+}
+
+/// The chunks that the server need not ask about again, because it is told when they are freed.
+fn referenced(view: &dyn View, space: SpaceId, chunks: &[ChunkId]) -> Result<Vec<ChunkId>, ViewError> {
+    let mut found = Vec::new();
+    for chunk in chunks {
+        if matches!(machine::chunk_state(view, space, *chunk)?, ChunkState::Named { .. }) {
+            found.push(*chunk);
+        }
+    }
+    Ok(found)
 }
 
 /// Whether a recovery of this age still keeps orphans.

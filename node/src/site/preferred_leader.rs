@@ -45,24 +45,29 @@ impl Transfers {
 
 /// The node that should lead a group instead of this one, if it could take over now. `has_lease` tells whether this
 /// node's heartbeats are answered.
-pub(super) fn successor(group: &Group, map: &ClusterMap, has_lease: bool) -> Option<NodeId> {
-    if group.id() == GroupId::SYSTEM || group.cluster_level() < FeatureLevel::SCALE {
+pub(super) fn successor(group: &Group, map: &ClusterMap, own: NodeId, has_lease: bool) -> Option<NodeId> {
+    let has_bad_disk = map.node(own).is_some_and(|node| node.status == NodeStatus::Failed);
+    if (group.id() == GroupId::SYSTEM && !has_bad_disk) || group.cluster_level() < FeatureLevel::SCALE {
         return None;
     }
 
     let is_cut_off = !has_lease && group.leading() && group.holds_writes() == Ok(true);
-    let candidates = candidates(map, &map.group(group.id())?.replicas, is_cut_off);
+    if !is_cut_off && !has_bad_disk && group.consensus().is_sending_snapshot() {
+        return None;
+    }
+
+    let candidates = candidates(map, &map.group(group.id())?.replicas, is_cut_off || has_bad_disk);
     candidates.into_iter().find(|replica| group.consensus().can_take_over(*replica)).map(|replica| replica.node)
 }
 
 /// The preferred leader, if it is able. A leader that is cut off from that of the system group keeps its quorum, but
-/// accepts no writes, so any replica is better.
-fn candidates(map: &ClusterMap, replicas: &[ReplicaId], is_cut_off: bool) -> Vec<ReplicaId> {
+/// accepts no writes, and one with a bad disk delays them. For these (`is_unfit`), any replica is better.
+fn candidates(map: &ClusterMap, replicas: &[ReplicaId], is_unfit: bool) -> Vec<ReplicaId> {
     let is_able = |replica: &ReplicaId| {
         let node = map.node(replica.node);
         node.is_some_and(|node| matches!(node.status, NodeStatus::Up | NodeStatus::Full) && !node.draining)
     };
-    let count = if is_cut_off { replicas.len() } else { 1 };
+    let count = if is_unfit { replicas.len() } else { 1 };
     replicas.iter().copied().take(count).filter(is_able).collect()
 }
 

@@ -3,6 +3,7 @@
 //! The nemesis never exceeds what a cluster survives by itself. A drill does, so it keeps its own account of what must
 //! be left afterwards.
 
+mod bad_disk;
 mod clocks;
 mod hosts;
 mod lazy;
@@ -13,6 +14,7 @@ mod pair;
 mod quorum;
 mod restore;
 mod reverted_first;
+mod rot;
 mod second_fault;
 mod slow;
 mod switchover;
@@ -69,6 +71,10 @@ pub enum Drill {
     Switchover,
     /// The clock of one node or of all is wrong by hours or years for a while.
     WrongClocks,
+    /// Records rot while their node is down, and it crashes while it finds and replaces them.
+    CorruptRecords,
+    /// One disk turns slow, hangs or fails, and later works again. No seed runs it by default.
+    BadDisk,
 }
 
 impl Drill {
@@ -86,6 +92,7 @@ impl Drill {
             Drill::OlderSource,
             Drill::Switchover,
             Drill::WrongClocks,
+            Drill::CorruptRecords,
         ];
         (seed % 4 == 3).then(|| all[(seed / 4) as usize % all.len()])
     }
@@ -97,7 +104,8 @@ impl Drill {
             Drill::LoseQuorum => rng.random_range(3..=7),
             Drill::LoseHost => rng.random_range(4..=6),
             Drill::SlowDisks => 4,
-            Drill::TierFaults => 3,
+            Drill::BadDisk => [3, 4, 4][rng.random_range(0..3)],
+            Drill::TierFaults | Drill::CorruptRecords => 3,
             // A quorum remains while two chunk nodes are down.
             Drill::RevertedFirst => 5,
             Drill::OlderSource | Drill::Switchover => 3,
@@ -114,6 +122,7 @@ impl Drill {
             ..Site::draw(rng, Duration::from_secs(30))
         };
         match self {
+            Drill::BadDisk => bad_disk::site(site),
             Drill::LoseHost => hosts::share_hosts(site, rng),
             Drill::RevertedFirst => reverted_first::few_chunk_nodes(site, rng),
             // The scrub of the tier is part of what is tested.
@@ -196,10 +205,12 @@ impl Operator {
             Drill::Tier => Box::pin(tier::move_data(self)).await?,
             Drill::TierFaults => Box::pin(tier_faults::fail_each_request(self)).await?,
             Drill::LazyMirror => Box::pin(lazy::follow_promotions(self)).await?,
+            Drill::BadDisk => Box::pin(bad_disk::degrade_and_recover(self)).await?,
             Drill::SlowDisks => Box::pin(slow::maintain(self)).await?,
             Drill::RevertedFirst => Box::pin(reverted_first::return_first(self)).await?,
             Drill::OlderSource => Box::pin(older_source::outlive_source(self)).await?,
             Drill::Switchover => Box::pin(switchover::there_and_back(self)).await?,
+            Drill::CorruptRecords => Box::pin(rot::corrupt_records(self)).await?,
             Drill::WrongClocks => Box::pin(clocks::step_and_correct(self)).await?,
         }
 

@@ -43,7 +43,7 @@ impl TestCluster {
     }
 
     /// Shuts a server down and reopens its disk. The new server can call the others, but does not listen.
-    async fn reopen(&mut self, at: usize, settings: &ChunkSettings) {
+    pub(super) async fn reopen(&mut self, at: usize, settings: &ChunkSettings) {
         let TestNode { server, map, disk, .. } = &mut self.nodes[at];
         server.shutdown().await;
         let node = at as u32 + 1;
@@ -189,4 +189,23 @@ async fn a_reverted_server_gathers_from_every_member_before_it_is_a_source() {
     generations.narrow_doubts(5, [PgId(99)].into());
     three.until_backfilled(2).await;
     assert!(three.has(2, 1), "a doubt about another group does not matter");
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_chunks_are_fetched_together_before_any_is_flushed() {
+    let mut three = TestCluster::start().await;
+    three.members([Serving, Serving, Away]);
+    for counter in 0..50 {
+        three.send(0, three.put(counter, 100)).await.unwrap();
+    }
+    three.lose(0, &[7]).await;
+
+    three.nodes[2].disk.hold(true);
+    three.members([Serving, Serving, Behind]);
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    assert_eq!(three.nodes[2].server.counters().fetched.load(Ordering::Relaxed), 49);
+
+    three.nodes[2].disk.hold(false);
+    three.until_backfilled(2).await;
+    assert!((0..50).all(|counter| three.has(2, counter)));
 }

@@ -1,6 +1,6 @@
 //! A fake metadata group that answers only which chunks are unreferenced.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status};
@@ -8,14 +8,19 @@ use weft_proto::pb::meta_server::Meta;
 
 use super::*;
 
-/// The counters of the unreferenced chunks.
+/// The counters of the unreferenced chunks, and whether each is garbage.
 #[derive(Clone, Default)]
-pub(super) struct FakeMeta(Arc<Mutex<BTreeSet<u64>>>);
+pub(super) struct FakeMeta(Arc<Mutex<BTreeMap<u64, bool>>>);
 
 impl FakeMeta {
     /// Marks a chunk as unreferenced.
     pub(super) fn forget(&self, counter: u64) {
-        self.0.lock().insert(counter);
+        self.0.lock().insert(counter, true);
+    }
+
+    /// Marks a chunk as one that its uploader may still reference.
+    pub(super) fn leave_open(&self, counter: u64) {
+        self.0.lock().insert(counter, false);
     }
 }
 
@@ -28,8 +33,9 @@ impl Meta for FakeMeta {
     async fn garbage(&self, asked: Request<pb::GarbageRequest>) -> Result<Response<pb::GarbageReply>, Status> {
         let nameless = self.0.lock().clone();
         let chunks = asked.into_inner().chunks.into_iter();
-        let garbage = chunks.filter(|chunk| nameless.contains(&chunk.counter)).collect();
-        Ok(Response::new(pb::GarbageReply { garbage }))
+        let garbage = chunks.clone().filter(|chunk| nameless.get(&chunk.counter) == Some(&true)).collect();
+        let referenced = chunks.filter(|chunk| !nameless.contains_key(&chunk.counter)).collect();
+        Ok(Response::new(pb::GarbageReply { garbage, referenced }))
     }
 
     async fn fence(&self, _: Request<pb::FenceRequest>) -> Result<Response<pb::FenceReply>, Status> {

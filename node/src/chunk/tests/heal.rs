@@ -230,7 +230,7 @@ async fn one_corrupt_chunk_does_not_block_the_hand_over_by_a_former_member() {
         three.nodes[0].server.store().delete(key(counter)).await.unwrap();
     }
     three.corrupt(2, 1, false).await;
-    orphans::walk(&three.nodes[2].server.shared, Duration::ZERO, &mut BTreeMap::new(), Duration::ZERO).await;
+    orphans::hand_over::walk(&three.nodes[2].server.shared, Duration::ZERO, &mut BTreeMap::new(), Duration::ZERO).await;
     assert!(three.has(0, 2), "the chunk after the corrupt one was pushed");
     assert!(three.has(2, 1), "the corrupt copy is kept");
 }
