@@ -86,6 +86,21 @@ impl View for CachedStore {
 }
 
 impl RecordStore for CachedStore {
+    fn load_blocking(&self, changes: &Changes) -> Result<(), ViewError> {
+        let _one = self.writing.lock();
+        self.cache.lock().version += 1;
+        let result = self.store.load_blocking(changes);
+
+        let mut cache = self.cache.lock();
+        cache.version += 1;
+        cache.clear();
+        result
+    }
+
+    fn stored_bytes(&self) -> u64 {
+        self.store.stored_bytes()
+    }
+
     fn write(&self, changes: &Changes) -> Result<(), ViewError> {
         let _one = self.writing.lock();
         // The version is odd during a write, when readers may see either the old or the new state.

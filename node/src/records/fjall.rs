@@ -17,17 +17,20 @@ use weft_core::view::{Changes, View, ViewError};
 
 use super::cache::CachedStore;
 use super::checksums::{seal, unseal};
+use super::fjall_compaction::Compactors;
+use super::fjall_journal::{self, CHECKPOINT_KEY, Checkpoint};
 use super::write_buffer::{Gate, WriteBuffer};
 use super::{OpenError, RecordStore, RecordStores, blocking, fjall_manifest, guarded, quarantine};
 
 /// Default memtable size at which a group flushes. A busy group can briefly use up to five times this.
 /// [`FjallStore::flush_if_full`] triggers the flush; fjall's own limit is never reached.
 const MEMTABLE_BYTES: u64 = 8 << 20;
-/// With several workers, fjall's first one busy-loops passing its jobs to the others while they are occupied, which
-/// burns a CPU during every compaction.
-const WORKERS: usize = 1;
-/// Bytes of journal on disk before the oldest memtables are flushed.
-const JOURNAL_BYTES: u64 = 128 << 20;
+/// Bytes of full journals at which the memtables that keep them are flushed: fjall's minimum, which is one journal.
+const JOURNAL_BYTES: u64 = 64 << 20;
+/// Records that even an unverified open reads. That takes milliseconds, and covers a small group.
+const ALWAYS_VERIFIED: usize = if cfg!(test) { 10 } else { 10_000 };
+/// A smaller bulk load goes through the journal, because a table takes several flushes.
+const MIN_INGESTED_BYTES: usize = 256 << 10;
 /// A major compaction is worthwhile after `MANY_REMOVED` deletions that also make up one in `PART_REMOVED` of all
 /// entries. Deleted records and their tombstones otherwise stay in the tables until those happen to be compacted.
 const MANY_REMOVED: u64 = if cfg!(test) { 1000 } else { 50_000 };
@@ -40,7 +43,9 @@ const BUSY_TRIES: usize = 50;
 const BUSY_WAIT: Duration = Duration::from_millis(10);
 
 /// Opens fjall databases.
+#[derive(Clone)]
 pub struct FjallRecords {
+    cores: usize,
     cache_bytes: u64,
     hot_bytes: usize,
     memtable_bytes: u64,
@@ -49,6 +54,8 @@ pub struct FjallRecords {
 
 /// A database, open as long as any group's store is.
 struct Db {
+    // Declared before the database, so that they end first.
+    compactors: Compactors,
     database: Database,
     path: PathBuf,
     /// fjall blocks the writes of all keyspaces while it syncs its journal, and for the 7 to 21 flushes with which it
@@ -83,13 +90,34 @@ impl Db {
 impl FjallRecords {
     /// Each database gets a block cache of `cache_bytes`, and each group a record cache of `hot_bytes`.
     pub fn new(cache_bytes: u64, hot_bytes: usize) -> FjallRecords {
-        FjallRecords { cache_bytes, hot_bytes, memtable_bytes: MEMTABLE_BYTES, open: Arc::default() }
+        FjallRecords { cores: 1, cache_bytes, hot_bytes, memtable_bytes: MEMTABLE_BYTES, open: Arc::default() }
     }
 
     /// Sets the memtable size at which each group flushes to disk.
     #[must_use]
     pub fn with_memtable_bytes(self, memtable_bytes: u64) -> FjallRecords {
         FjallRecords { memtable_bytes, ..self }
+    }
+
+    /// Sets the number of cores that the node may use, which the number of compaction threads follows.
+    #[must_use]
+    pub fn with_cores(self, cores: usize) -> FjallRecords {
+        FjallRecords { cores, ..self }
+    }
+
+    /// Opens a store, and verifies its first `verified` records.
+    async fn open_store(&self, dir: &Path, group: GroupId, verified: usize) -> Result<Arc<dyn RecordStore>, OpenError> {
+        let path = dir.to_path_buf();
+        let stores = self.clone();
+        let open = move || {
+            let store = FjallStore::open(&stores, &path, group)?;
+            verify(&store.db, &store.keyspace, verified)?;
+            Ok::<_, OpenError>(store)
+        };
+
+        let store = blocking(move || Ok(open())).await.map_err(OpenError::corrupt)??;
+        let gate = store.db.gate.clone();
+        Ok(CachedStore::before(Arc::new(WriteBuffer::before(store, gate)), self.hot_bytes))
     }
 }
 
@@ -106,22 +134,24 @@ fn open_error(doing: &str) -> impl FnOnce(fjall::Error) -> OpenError {
     }
 }
 
-fn database(open: &Mutex<BTreeMap<PathBuf, Weak<Db>>>, path: &Path, cache_bytes: u64) -> Result<Arc<Db>, OpenError> {
-    let mut open = open.lock();
+fn database(stores: &FjallRecords, path: &Path) -> Result<Arc<Db>, OpenError> {
+    let mut open = stores.open.lock();
     if let Some(db) = open.get(path).and_then(Weak::upgrade) {
         // fjall has no other way to ask whether an earlier failure has poisoned it.
         db.database.persist(PersistMode::Buffer).map_err(|_| OpenError::Poisoned)?;
         return Ok(db);
     }
     fjall_manifest::verify(path)?;
+    fjall_journal::trim(path).map_err(|error| OpenError::Unavailable(format!("trim the journals: {error}")))?;
+
     let mut tries = 0;
     let db = loop {
         let opened = guarded(|| {
             Database::builder(path)
-                .cache_size(cache_bytes)
+                .cache_size(stores.cache_bytes)
                 .max_journaling_size(JOURNAL_BYTES)
                 .manual_journal_persist(true)
-                .worker_threads(WORKERS)
+                .worker_threads(1)
                 .open()
         })
         .map_err(OpenError::corrupt)?;
@@ -133,7 +163,8 @@ fn database(open: &Mutex<BTreeMap<PathBuf, Weak<Db>>>, path: &Path, cache_bytes:
             opened => break opened.map_err(open_error("open the database"))?,
         }
     };
-    let db = Arc::new(Db { database: db, path: path.to_path_buf(), gate: Gate::default() });
+    let compactors = Compactors::for_cores(stores.cores);
+    let db = Arc::new(Db { compactors, database: db, path: path.to_path_buf(), gate: Gate::default() });
     open.insert(path.to_path_buf(), Arc::downgrade(&db));
     Ok(db)
 }
@@ -151,9 +182,16 @@ fn delete_keyspace(db: &Db, group: GroupId) -> Result<(), ViewError> {
     guarded(|| db.database.delete_keyspace(keyspace))?.map_err(error("delete a keyspace"))
 }
 
-/// Reads every record once, so that corruption is found at startup and not in the middle of an operation.
-fn verify(db: &Db, keyspace: &Keyspace) -> Result<(), OpenError> {
-    for record in db.database.snapshot().range(keyspace, ..&SENTINEL_KEY[..]) {
+/// Checks that the tables have all that the journal may have been trimmed of, and reads the first `limit` records.
+fn verify(db: &Db, keyspace: &Keyspace, limit: usize) -> Result<(), OpenError> {
+    if let Some(checkpoint) = keyspace.get(CHECKPOINT_KEY).map_err(open_error("read the checkpoint"))? {
+        let below = Checkpoint::decode(&checkpoint).map_or(u64::MAX, |checkpoint| checkpoint.below);
+        if keyspace.tree.get_highest_persisted_seqno() < Some(below) {
+            return Err(OpenError::Corrupt("the tables are older than the journal's checkpoint".into()));
+        }
+    }
+
+    for record in db.database.snapshot().range(keyspace, ..&SENTINEL_KEY[..]).take(limit) {
         let (key, stored) = record.into_inner().map_err(open_error("scan"))?;
         unseal(&key, &stored).map_err(OpenError::corrupt)?;
     }
@@ -167,34 +205,28 @@ impl RecordStores for FjallRecords {
     }
 
     async fn try_open(&self, dir: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
-        let path = dir.to_path_buf();
-        let open = self.open.clone();
-        let cache_bytes = self.cache_bytes;
-        let memtable_bytes = self.memtable_bytes;
-        let open = move || {
-            let db = database(&open, &path, cache_bytes)?;
-            let keyspace = keyspace(&db, group)?;
-            verify(&db, &keyspace)?;
-            // The number of earlier deletions is unknown; the next major compaction reclaims them too.
-            Ok(FjallStore { keyspace, db, memtable_bytes, flush_thread: Mutex::default(), removed: AtomicU64::new(0) })
-        };
-        let store = blocking(move || Ok(open())).await.map_err(OpenError::corrupt)??;
-        let gate = store.db.gate.clone();
-        Ok(CachedStore::before(Arc::new(WriteBuffer::before(store, gate)), self.hot_bytes))
+        self.open_store(dir, group, usize::MAX).await
+    }
+
+    async fn open_unverified(&self, dir: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
+        self.open_store(dir, group, ALWAYS_VERIFIED).await
+    }
+
+    async fn offload(&self, work: Box<dyn FnOnce() + Send>) {
+        // The caller notices work that has not finished.
+        let _ = tokio::task::spawn_blocking(work).await;
     }
 
     async fn wipe(&self, dir: &Path, group: GroupId) -> Result<(), ViewError> {
         let path = dir.to_path_buf();
-        let open = self.open.clone();
-        let cache_bytes = self.cache_bytes;
-        blocking(move || delete_keyspace(&*database(&open, &path, cache_bytes)?, group)).await
+        let stores = self.clone();
+        blocking(move || delete_keyspace(&*database(&stores, &path)?, group)).await
     }
 
     async fn set_aside(&self, dir: &Path, group: GroupId) -> Result<(), ViewError> {
         let path = dir.to_path_buf();
-        let open = self.open.clone();
-        let cache_bytes = self.cache_bytes;
-        blocking(move || match database(&open, &path, cache_bytes) {
+        let stores = self.clone();
+        blocking(move || match database(&stores, &path) {
             Err(OpenError::Corrupt(_)) => quarantine::move_database(&path),
             db => {
                 let db = db?;
@@ -229,6 +261,14 @@ struct FjallStore {
 const SENTINEL_KEY: [u8; 65] = [0xff; 65];
 
 impl FjallStore {
+    fn open(stores: &FjallRecords, path: &Path, group: GroupId) -> Result<FjallStore, OpenError> {
+        let db = database(stores, path)?;
+        let keyspace = keyspace(&db, group)?;
+        let memtable_bytes = stores.memtable_bytes;
+        // The number of earlier deletions is unknown; the next major compaction reclaims them too.
+        Ok(FjallStore { keyspace, db, memtable_bytes, flush_thread: Mutex::default(), removed: AtomicU64::new(0) })
+    }
+
     /// Flushes the memtable to a table. Writes a sentinel first, because the memtable must not be empty.
     fn flush(&self) -> Result<(), ViewError> {
         self.keyspace.insert(SENTINEL_KEY, []).map_err(error("write"))?;
@@ -248,7 +288,7 @@ impl FjallStore {
         let keyspace = self.keyspace.clone();
         let db = self.db.clone();
         let send = move || {
-            if let Err(error) = write_table(&keyspace, &db) {
+            if let Err(error) = checkpoint(&keyspace, &db) {
                 // The data on disk is unaffected, and the Raft log has the rest. fjall retries the flush.
                 tracing::error!(%error, folder = %db.path.display(), "cannot flush records to disk");
             }
@@ -270,6 +310,21 @@ impl Drop for FjallStore {
     }
 }
 
+/// Flushes a group's memtable, and tells [`fjall_journal`] that the batches so far are in tables.
+fn checkpoint(keyspace: &Keyspace, db: &Db) -> Result<(), ViewError> {
+    let below = db.database.seqno();
+    // It is never deleted, so no compaction takes the tables' highest sequence number below the checkpoint.
+    keyspace.insert(SENTINEL_KEY, []).map_err(error("write"))?;
+    write_table(keyspace, db)?;
+
+    if keyspace.tree.get_highest_persisted_seqno() >= Some(below)
+        && let Some(manifest) = fjall_journal::current_manifest(keyspace.path())
+    {
+        keyspace.insert(CHECKPOINT_KEY, Checkpoint { below, manifest }.encode()).map_err(error("write"))?;
+    }
+    db.database.persist(PersistMode::Buffer).map_err(error("write"))
+}
+
 /// Flushes a group's memtable to a table: on fjall's worker if that is free, otherwise on this thread.
 fn write_table(keyspace: &Keyspace, db: &Db) -> Result<(), ViewError> {
     db.persist()?;
@@ -285,6 +340,9 @@ fn write_table(keyspace: &Keyspace, db: &Db) -> Result<(), ViewError> {
     let lock = keyspace.tree.get_flush_lock();
     // Keep old versions until compaction: only fjall knows whether a snapshot needs them.
     keyspace.tree.flush(&lock, 0).map_err(|error| ViewError(format!("write a table: {error}")))?;
+    drop(lock);
+
+    db.compactors.start(&db.database, keyspace);
     Ok(())
 }
 
@@ -335,6 +393,30 @@ impl RecordStore for FjallStore {
         Ok(())
     }
 
+    /// Writes a sorted table, which bypasses the journal and the memtable, and needs no compaction.
+    fn load_blocking(&self, changes: &Changes) -> Result<(), ViewError> {
+        let bytes: usize = changes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len)).sum();
+        if bytes < MIN_INGESTED_BYTES {
+            return self.write(changes);
+        }
+
+        let mut table = self.keyspace.start_ingestion().map_err(error("ingest"))?;
+        for (key, change) in changes {
+            let written = match change {
+                Some(value) => table.write(&key[..], seal(key, value)),
+                None => table.write_tombstone(&key[..]),
+            };
+            written.map_err(error("ingest"))?;
+        }
+
+        let _closed = self.db.gate.write();
+        table.finish().map_err(error("ingest"))
+    }
+
+    fn stored_bytes(&self) -> u64 {
+        self.keyspace.disk_space()
+    }
+
     fn snapshot(&self) -> Result<Arc<dyn View + Send + Sync>, ViewError> {
         let snapshot = self.db.database.snapshot();
         let keyspace = self.keyspace.clone();
@@ -382,47 +464,4 @@ impl View for FjallSnapshot {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn change(n: u32) -> Changes {
-        Changes::from([(Bytes::from(format!("key {n:08}")), Some(Bytes::from(vec![n as u8; 1000])))])
-    }
-
-    #[tokio::test]
-    async fn a_full_memtable_is_flushed_to_tables() {
-        const BOUND: u64 = 64 << 10;
-        let dir = tempfile::tempdir().unwrap();
-        let db = database(&Mutex::default(), dir.path(), 1 << 20).unwrap();
-        let keyspace = keyspace(&db, GroupId(1)).unwrap();
-        let store = FjallStore {
-            keyspace,
-            db,
-            memtable_bytes: BOUND,
-            flush_thread: Mutex::default(),
-            removed: AtomicU64::new(0),
-        };
-        for n in 0..1000 {
-            store.write(&change(n)).unwrap();
-            if let Some(thread) = store.flush_thread.lock().take() {
-                thread.join().unwrap();
-            }
-            assert!(store.keyspace.tree.active_memtable().size() < BOUND);
-        }
-        assert!(store.keyspace.tree.table_count() > 0);
-        assert_eq!(store.get(b"key 00000007").unwrap(), Some(vec![7; 1000].into()));
-    }
-
-    #[tokio::test]
-    async fn a_dropped_store_releases_the_database() {
-        let dir = tempfile::tempdir().unwrap();
-        for life in 0..20 {
-            let stores = FjallRecords::new(1 << 20, 1 << 20).with_memtable_bytes(64 << 10);
-            let store = stores.open(dir.path(), GroupId(1)).await.unwrap();
-            (0..80).for_each(|n| store.write(&change(life * 80 + n)).unwrap());
-            drop(store);
-            // This fails if the database is still open.
-            drop(Database::builder(dir.path()).open().unwrap());
-        }
-    }
-}
+mod tests;

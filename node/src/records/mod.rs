@@ -11,7 +11,10 @@
 mod cache;
 mod checksums;
 pub mod fjall;
-mod fjall_manifest;
+mod fjall_compaction;
+mod fjall_journal;
+pub(crate) mod fjall_manifest;
+mod latency;
 pub mod memory;
 mod quarantine;
 mod ranges;
@@ -22,6 +25,7 @@ mod versions;
 mod write_buffer;
 
 pub use self::fjall::FjallRecords;
+pub(crate) use self::latency::Latency;
 pub use self::memory::MemoryRecords;
 pub use self::sled::SledRecords;
 
@@ -44,6 +48,18 @@ pub trait RecordStore: View + Send + Sync + 'static {
     /// # Errors
     /// The store failed and must not be used any more.
     fn write(&self, changes: &Changes) -> Result<(), ViewError>;
+    /// Like `write`, for megabytes of records whose keys follow all that the store has. May block for a long time, so
+    /// call it through [`RecordStores::offload`].
+    ///
+    /// # Errors
+    /// The store failed and must not be used any more.
+    fn load_blocking(&self, changes: &Changes) -> Result<(), ViewError> {
+        self.write(changes)
+    }
+    /// The approximate size of the records on disk; 0 if it is unknown.
+    fn stored_bytes(&self) -> u64 {
+        0
+    }
     /// A consistent view as of now, unaffected by later writes.
     ///
     /// # Errors
@@ -112,6 +128,14 @@ pub trait RecordStores: Send + Sync + 'static {
     async fn try_open(&self, dir: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
         self.open(dir, group).await.map_err(|ViewError(why)| OpenError::Corrupt(why))
     }
+    /// Like `try_open`, but need not read all records. A later read of a corrupt one must fail.
+    async fn open_unverified(&self, dir: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
+        self.try_open(dir, group).await
+    }
+    /// Runs long work on a store, off the caller's thread if the store may block.
+    async fn offload(&self, work: Box<dyn FnOnce() + Send>) {
+        work();
+    }
     /// Quarantines a group's corrupt store and leaves it empty. A file-backed store keeps the files in a directory
     /// beside `dir`. If the whole database is corrupt, the records of all groups move there.
     async fn set_aside(&self, dir: &Path, group: GroupId) -> Result<(), ViewError> {
@@ -139,6 +163,43 @@ pub fn collect(view: &dyn View, from: &[u8], limit: usize) -> Result<Vec<(Bytes,
         if found.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
     Ok(found)
+}
+
+/// Consecutive records.
+pub(crate) struct Page {
+    pub(crate) records: Vec<(Bytes, Bytes)>,
+    /// Where the next page starts; `None` after the last.
+    pub(crate) next: Option<Vec<u8>>,
+}
+
+impl Page {
+    const BYTES: usize = 512 << 10;
+
+    pub(crate) fn read(view: &dyn View, from: &[u8]) -> Result<Page, ViewError> {
+        let mut page = Page { records: Vec::new(), next: None };
+        let mut bytes = 0;
+        view.scan(from, &[0xff; 64], &mut |key, value| {
+            bytes += key.len() + value.len() + 8;
+            page.records.push((Bytes::copy_from_slice(key), value.clone()));
+            if bytes < Page::BYTES {
+                return ControlFlow::Continue(());
+            }
+
+            page.next = Some([key, &[0]].concat());
+            ControlFlow::Break(())
+        })?;
+        Ok(page)
+    }
+}
+
+/// [`RecordStores::offload`] for work with a result.
+pub(crate) async fn offload<T: Send + 'static>(
+    stores: &dyn RecordStores,
+    work: impl FnOnce() -> Result<T, ViewError> + Send + 'static,
+) -> Result<T, ViewError> {
+    let (done, result) = tokio::sync::oneshot::channel();
+    stores.offload(Box::new(move || drop(done.send(work())))).await;
+    result.await.unwrap_or_else(|_| Err(ViewError("record store task was aborted".into())))
 }
 
 /// Runs a blocking call off the caller's thread.

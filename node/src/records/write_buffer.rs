@@ -130,6 +130,14 @@ impl<S: RecordStore> RecordStore for WriteBuffer<S> {
         self.flushed()?.persist_blocking()
     }
 
+    fn load_blocking(&self, changes: &Changes) -> Result<(), ViewError> {
+        self.flushed()?.load_blocking(changes)
+    }
+
+    fn stored_bytes(&self) -> u64 {
+        self.store.stored_bytes()
+    }
+
     fn tidy_blocking(&self) -> Result<(), ViewError> {
         self.flushed()?.tidy_blocking()
     }

@@ -1,0 +1,141 @@
+use std::fs;
+
+use super::*;
+use crate::records::collect;
+
+fn change(n: u32) -> Changes {
+    Changes::from([(Bytes::from(format!("key {n:08}")), Some(Bytes::from(vec![n as u8; 1000])))])
+}
+
+#[tokio::test]
+async fn a_full_memtable_is_flushed_to_tables() {
+    const BOUND: u64 = 64 << 10;
+    let dir = tempfile::tempdir().unwrap();
+    let stores = FjallRecords::new(1 << 20, 0).with_memtable_bytes(BOUND);
+    let store = FjallStore::open(&stores, dir.path(), GroupId(1)).unwrap();
+    for n in 0..1000 {
+        store.write(&change(n)).unwrap();
+        if let Some(thread) = store.flush_thread.lock().take() {
+            thread.join().unwrap();
+        }
+        assert!(store.keyspace.tree.active_memtable().size() < BOUND);
+    }
+    assert!(store.keyspace.tree.table_count() > 0);
+    assert_eq!(store.get(b"key 00000007").unwrap(), Some(vec![7; 1000].into()));
+}
+
+#[tokio::test]
+async fn a_dropped_store_releases_the_database() {
+    let dir = tempfile::tempdir().unwrap();
+    for life in 0..20 {
+        let stores = FjallRecords::new(1 << 20, 1 << 20).with_memtable_bytes(64 << 10);
+        let store = stores.open(dir.path(), GroupId(1)).await.unwrap();
+        (0..80).for_each(|n| store.write(&change(life * 80 + n)).unwrap());
+        drop(store);
+        // This fails if the database is still open.
+        drop(Database::builder(dir.path()).open().unwrap());
+    }
+}
+
+fn stores() -> FjallRecords {
+    FjallRecords::new(1 << 20, 1 << 20)
+}
+
+/// Group 1 gets 100 records, a checkpoint and 3 more. Group 2 gets 2 in between, and is never flushed.
+fn write_with_checkpoint(dir: &Path) {
+    let stores = stores();
+    let [busy, idle] = [1, 2].map(|group| FjallStore::open(&stores, dir, GroupId(group)).unwrap());
+    for n in 0..103 {
+        if n == 100 {
+            checkpoint(&busy.keyspace, &busy.db).unwrap();
+        } else if n % 50 == 0 {
+            idle.write(&change(n / 50)).unwrap();
+        }
+        busy.write(&change(n)).unwrap();
+    }
+    busy.persist_blocking().unwrap();
+}
+
+/// The number of a group's records, which must be those of the first changes.
+async fn count(dir: &Path, group: u32) -> Result<usize, OpenError> {
+    let store = stores().open_unverified(dir, GroupId(group)).await?;
+    let found = collect(&*store, &[], usize::MAX).map_err(OpenError::corrupt)?;
+    for (n, (key, value)) in (0..).zip(&found) {
+        assert_eq!(change(n).get(key), Some(&Some(value.clone())));
+    }
+    Ok(found.len())
+}
+
+#[tokio::test]
+async fn a_start_replays_only_what_is_not_in_tables() {
+    let dir = tempfile::tempdir().unwrap();
+    write_with_checkpoint(dir.path());
+    fs::write(dir.path().join("journal.trimmed"), "left by a crash").unwrap();
+
+    assert_eq!(count(dir.path(), 1).await, Ok(103));
+    assert!(fs::metadata(dir.path().join("0.jnl")).unwrap().len() < 6000);
+
+    stores().open(dir.path(), GroupId(1)).await.unwrap().write(&change(103)).unwrap();
+    assert_eq!([count(dir.path(), 1).await, count(dir.path(), 2).await], [Ok(104), Ok(2)]);
+}
+
+#[tokio::test]
+async fn trimming_keeps_a_torn_or_corrupt_journal_as_fjall_would_find_it() {
+    let dir = tempfile::tempdir().unwrap();
+    write_with_checkpoint(dir.path());
+    let path = dir.path().join("0.jnl");
+    fs::File::options().write(true).open(&path).unwrap().set_len(200_000).unwrap();
+    let intact = fs::read(&path).unwrap();
+    let find = |key: &[u8]| memchr::memmem::find(&intact, key).unwrap() + key.len();
+
+    for (key, left) in [(&CHECKPOINT_KEY[..], 100), (b"key 00000100", 100), (b"key 00000102", 102)] {
+        fs::write(&path, &intact[..find(key)]).unwrap();
+        assert_eq!([count(dir.path(), 1).await, count(dir.path(), 2).await], [Ok(left), Ok(2)]);
+    }
+
+    for key in [&CHECKPOINT_KEY[..], b"key 00000007", b"key 00000101"] {
+        let mut flipped = intact.clone();
+        flipped[find(key) + 2] ^= 1;
+        fs::write(&path, flipped).unwrap();
+        assert!(matches!(count(dir.path(), 1).await, Err(OpenError::Corrupt(_))));
+    }
+}
+
+#[tokio::test]
+async fn tables_that_are_older_than_the_checkpoint_are_corrupt() {
+    let [older, newer] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    assert_eq!(count(older.path(), 1).await, Ok(0));
+    write_with_checkpoint(newer.path());
+
+    fs::rename(newer.path().join("0.jnl"), older.path().join("0.jnl")).unwrap();
+    assert!(matches!(count(older.path(), 1).await, Err(OpenError::Corrupt(_))));
+    assert!(fs::metadata(older.path().join("0.jnl")).unwrap().len() > 100_000, "the journal was trimmed");
+}
+
+#[tokio::test]
+async fn a_bulk_load_bypasses_the_journal_and_its_corruption_fails_reads() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = stores().open(dir.path(), GroupId(1)).await.unwrap();
+    assert_eq!(store.get(b"key 00000007"), Ok(None));
+    for part in [0..300, 300..600, 600..601] {
+        store.load_blocking(&part.flat_map(change).collect()).unwrap();
+    }
+    assert!(store.get(b"key 00000007").unwrap().is_some() && store.stored_bytes() > 600_000);
+    drop(store);
+
+    assert_eq!(count(dir.path(), 1).await, Ok(601));
+    assert!(fs::metadata(dir.path().join("0.jnl")).unwrap().len() < 2000);
+
+    for table in fs::read_dir(dir.path().join("keyspaces/1/tables")).unwrap() {
+        let table = table.unwrap().path();
+        let mut bytes = fs::read(&table).unwrap();
+        if let Some(at) = memchr::memmem::find(&bytes, &[200; 1000]) {
+            bytes[at] ^= 1;
+            fs::write(table, bytes).unwrap();
+        }
+    }
+    let store = stores().open_unverified(dir.path(), GroupId(1)).await.unwrap();
+    assert!(store.get(b"key 00000200").is_err() && collect(&*store, &[], usize::MAX).is_err());
+    drop(store);
+    assert!(matches!(stores().try_open(dir.path(), GroupId(1)).await, Err(OpenError::Corrupt(_))));
+}
