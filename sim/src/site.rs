@@ -57,7 +57,7 @@ impl Site {
         let chunk = [3, 3, 3, 3, 4, 4, 5, 6][rng.random_range(0..8)];
         let late = rng.random_bool(0.3) && meta.max(chunk) > FIRST;
         let (tick, longest) = [(1, 4), (2, 2), (3, 8), (4, 15), (5, 10), (5, 30)][rng.random_range(0..6)];
-        let snapshots = [(50_000, 10_000), (500, 100), (60, 10)][rng.random_range(0..3)];
+        let snapshots = [(50_000, 10_000), (500, 100), (60, 0)][rng.random_range(0..3)];
         Site {
             letter: LETTERS[0],
             meta,

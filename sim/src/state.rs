@@ -19,6 +19,7 @@ use weft_node::trust::token::JoinToken;
 use crate::det;
 use crate::disk::{Behaviour, SimDisk};
 use crate::index::{Damage, SimIndexes};
+use crate::records::Rot;
 use crate::{trust, world};
 
 /// A node's persistent state. Clones share it.
@@ -28,6 +29,7 @@ pub struct NodeState {
     pub disk: SimDisk,
     /// Its record stores.
     pub records: MemoryRecords,
+    pub(crate) rot: Rot,
     /// Its chunk index.
     pub indexes: SimIndexes,
     /// Its wall clock.
@@ -94,6 +96,7 @@ impl NodeState {
         NodeState {
             disk,
             records: MemoryRecords::new(),
+            rot: Rot::default(),
             indexes: SimIndexes::default(),
             clock: SimClock::default(),
             joins: Arc::default(),

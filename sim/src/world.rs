@@ -93,7 +93,11 @@ pub(crate) fn node_parts(state: &NodeState, datagrams: SimDatagrams) -> NodeEnv 
         dial: Arc::new(net()),
         listen: Arc::new(net()),
         datagrams: Arc::new(datagrams),
-        records: Arc::new(SimRecords { memory: state.records.clone(), disk: state.disk.clone() }),
+        records: Arc::new(SimRecords {
+            memory: state.records.clone(),
+            rot: state.rot.clone(),
+            disk: state.disk.clone(),
+        }),
         indexes: Arc::new(state.indexes.clone()),
     }
 }

@@ -7,6 +7,7 @@
 //! that would grow the records, and recalls the write leases under which mounts create files locally. Deletions,
 //! truncations and their follow-up steps continue.
 
+use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -22,7 +23,10 @@ use weft_core::site::NodeStatus;
 
 use super::group::Group;
 use super::groups::Groups;
+use super::raft::Pressure;
+use crate::env::Space;
 
+const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a pass waits for recalled leases. The next pass recalls them again.
 const RECALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum leases recalled per pass.
@@ -30,7 +34,7 @@ const MAX_RECALLS_PER_PASS: usize = 1024;
 /// Log entries that each group retains on a critically full disk.
 const RETAINED_WHEN_FULL: u64 = 1024;
 /// Log retention counts entries, but an entry can be a batch of a megabyte. Once the live log fills this many segments,
-/// each group retains only `RETAINED_WHEN_OVERSIZED` entries.
+/// each group retains only `RETAINED_WHEN_OVERSIZED` entries, and those that a member lacks.
 const OVERSIZED_LOG_SEGMENTS: u64 = 8;
 const RETAINED_WHEN_OVERSIZED: u64 = 256;
 
@@ -62,6 +66,11 @@ impl DiskSpace {
         packed
     }
 
+    /// Whether the log may be kept for lagging members. That ends before it takes the space that new chunks need.
+    fn has_room_for_backlog(&self, space: &Space, segment_bytes: u64) -> bool {
+        space.free_bytes >= self.reserve + space.total_bytes / 32 + 4 * segment_bytes
+    }
+
     /// The free space that the log must not use: the last part of the reserve is for deleting chunks.
     pub(super) fn floor(&self) -> u64 {
         self.reserve / 8
@@ -73,7 +82,38 @@ impl DiskSpace {
     }
 }
 
-/// Checks the free space, and reacts to a critically full disk or an oversized log.
+/// Periodically purges the log of each group.
+pub(super) async fn purge_logs(node: Weak<Groups>) {
+    loop {
+        tokio::time::sleep(PURGE_INTERVAL).await;
+        let Some(groups) = node.upgrade() else { return };
+
+        let pressure = pressure(&groups).await;
+        let purges = groups.all().into_iter().map(|group| async move {
+            if let Err(refusal) = group.consensus().purge_log(pressure).await {
+                tracing::debug!(group = %group.id(), %refusal, "failed to purge the Raft log");
+            }
+        });
+        join_all(purges).await;
+    }
+}
+
+async fn pressure(groups: &Groups) -> Pressure {
+    let spared = if groups.live_log_segments() >= OVERSIZED_LOG_SEGMENTS {
+        Some(RETAINED_WHEN_OVERSIZED)
+    } else {
+        groups.is_packed().then_some(RETAINED_WHEN_FULL)
+    };
+
+    let segment_bytes = u64::from(groups.settings().segment_mib) << 20;
+    let has_room = match groups.disk().space().await {
+        Ok(space) => groups.disk_space().has_room_for_backlog(&space, segment_bytes),
+        Err(_) => !groups.is_packed(),
+    };
+    Pressure { spared, has_room }
+}
+
+/// Checks the free space, and reacts to a critically full disk.
 pub(super) async fn run_pass(groups: &Groups) {
     let packed = match groups.disk().space().await {
         Ok(space) => groups.disk_space().update(space.free_bytes),
@@ -82,17 +122,7 @@ pub(super) async fn run_pass(groups: &Groups) {
             groups.disk_space().is_packed()
         }
     };
-    let spared = if groups.live_log_segments() >= OVERSIZED_LOG_SEGMENTS {
-        Some(RETAINED_WHEN_OVERSIZED)
-    } else {
-        packed.then_some(RETAINED_WHEN_FULL)
-    };
     for group in groups.all() {
-        if let Some(spared) = spared
-            && let Err(refusal) = group.consensus().purge_log(spared).await
-        {
-            tracing::debug!(group = %group.id(), %refusal, "failed to purge the Raft log");
-        }
         if !group.leading() {
             continue;
         }

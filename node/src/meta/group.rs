@@ -53,7 +53,7 @@ pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKGROUND_RECALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a read barrier.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Opening a replica verifies all its records. For this long afterwards, a read error does not trigger another reopen.
+/// For this long after an open that has verified all records, a read error does not trigger another.
 const REOPEN_HOLDOFF: Duration = Duration::from_secs(3);
 /// Maximum steps taken on behalf of one caller to finish a pending truncation.
 const MAX_TRUNCATION_STEPS: usize = 4096;
@@ -79,8 +79,6 @@ pub struct Group {
     lockers: Mutex<LeaseTable>,
     locks: Mutex<LockQueue>,
     opened: Instant,
-    /// Signalled when a record cannot be read.
-    read_failed: Notify,
     /// Signalled when a user's mirror operation has been applied.
     mirror_changed: Arc<Notify>,
     mirror_failures: Mutex<BTreeMap<VolumeId, LastFailure>>,
@@ -131,7 +129,6 @@ impl Group {
             lockers: Mutex::default(),
             locks: Mutex::default(),
             opened: Instant::now(),
-            read_failed: Notify::new(),
             mirror_changed: Arc::default(),
             mirror_failures: Mutex::default(),
             advance,
@@ -450,17 +447,36 @@ impl Group {
     /// # Errors
     /// `DiskFailed`; `Busy` while the group applies an image.
     pub fn read_local<T>(&self, ask: impl FnOnce(&dyn View) -> Result<T, ViewError>) -> Result<T, Refusal> {
-        self.read_any(|view| if self.is_applying() { Ok(None) } else { ask(view).map(Some) })?.ok_or(APPLYING)
+        self.read_any(|view| if self.is_applying(self.machine.mode()) { Ok(None) } else { ask(view).map(Some) })?
+            .ok_or(APPLYING)
+    }
+
+    /// Like [`Group::read`], for records that may not be cached. Entries may be applied while `ask` runs.
+    pub(super) async fn query<T>(&self, ask: impl FnOnce(&dyn View) -> Result<T, ViewError>) -> Result<T, Refusal> {
+        self.barrier().await?;
+        self.query_local(ask)
+    }
+
+    /// Like [`Group::query`], but on the local records, which may be stale.
+    pub(super) fn query_local<T>(&self, ask: impl FnOnce(&dyn View) -> Result<T, ViewError>) -> Result<T, Refusal> {
+        let found =
+            self.machine.query(|view, mode| if self.is_applying(mode) { Ok(None) } else { ask(view).map(Some) });
+        found.map_err(|error| self.read_failed(&error))?.ok_or(APPLYING)
     }
 
     /// Whether its records are only partly those of an image. The system group's are used even then.
-    fn is_applying(&self) -> bool {
-        self.id != GroupId::SYSTEM && self.machine.mode() == Mode::Applying
+    fn is_applying(&self, mode: Mode) -> bool {
+        self.id != GroupId::SYSTEM && mode == Mode::Applying
     }
 
     /// Whether only an import changes the group's volumes, so that there is no background work on them.
     pub(crate) fn is_frozen(&self) -> bool {
         self.machine.mode() != Mode::Open
+    }
+
+    /// As [`Machine::watches`].
+    pub(crate) fn watches(&self) -> &super::watches::Watches {
+        self.machine.watches()
     }
 
     /// As [`Machine::changed_at`].
@@ -474,13 +490,15 @@ impl Group {
     }
 
     fn read_any<T>(&self, ask: impl FnOnce(&dyn View) -> Result<T, ViewError>) -> Result<T, Refusal> {
-        self.machine.read(ask).map_err(|error| {
-            tracing::error!(group = %self.id, %error, "failed to read a record");
-            if self.opened.elapsed() >= REOPEN_HOLDOFF {
-                self.read_failed.notify_one();
-            }
-            Refusal::DiskFailed { why: error.to_string() }
-        })
+        self.machine.read(ask).map_err(|error| self.read_failed(&error))
+    }
+
+    fn read_failed(&self, error: &ViewError) -> Refusal {
+        tracing::error!(group = %self.id, %error, "failed to read a record");
+        if self.machine.is_unverified() || self.opened.elapsed() >= REOPEN_HOLDOFF {
+            self.machine.note_unreadable();
+        }
+        Refusal::DiskFailed { why: error.to_string() }
     }
 
     /// This replica's records as of a marker entry in the log. Waits up to `within` for the entry to be applied.
@@ -514,7 +532,7 @@ impl Group {
     /// # Errors
     /// `DiskFailed`.
     pub fn local_view(&self) -> Result<Arc<dyn View + Send + Sync>, Refusal> {
-        if self.is_applying() {
+        if self.is_applying(self.machine.mode()) {
             return Err(APPLYING);
         }
         self.machine.snapshot().map_err(|error| Refusal::DiskFailed { why: error.to_string() })
@@ -633,7 +651,7 @@ impl Group {
             biased;
             why = ended => why,
             why = self.machine.until_failed() => why,
-            () = self.read_failed.notified() => "a record cannot be read".to_string(),
+            () = self.machine.until_unreadable() => "a record cannot be read".to_string(),
         }
     }
 }

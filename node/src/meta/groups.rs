@@ -29,16 +29,16 @@ use weft_proto::pb;
 
 use super::advance::Advance;
 use super::compact::Compacted;
-use super::disk_space::DiskSpace;
+use super::disk_space::{self, DiskSpace};
 use super::garbage;
 use super::group::Group;
 use super::log::SegmentLog;
 use super::log_reset::{self, Opened};
-use super::machine::Machine;
+use super::machine::{Machine, Verify};
 use super::maintenance;
-use super::raft::{self, Consensus, Network, Pacer};
+use super::raft::{self, Consensus, Network, Pacer, Retention};
 use super::write_gate::WriteGate;
-use super::{snapshots, spool};
+use super::{snapshots, spool, verify};
 use crate::env::{Disk, NodeEnv, Rng};
 use crate::identity::Identity;
 use crate::level::LevelFence;
@@ -148,7 +148,9 @@ impl Groups {
             tasks: Mutex::default(),
         });
         for id in recovered.into_keys() {
-            groups.clone().open_group(id).await?;
+            // The system group is small, and the rest of the start reads it.
+            let verify = if id == GroupId::SYSTEM { Verify::AtOpen } else { Verify::Later };
+            groups.clone().open_group(id, verify).await?;
         }
         if groups.may_have_standby() {
             groups.write_gate.close();
@@ -158,6 +160,8 @@ impl Groups {
         groups.in_background(maintenance::persist(weak.clone()));
         groups.in_background(maintenance::reclaim_space(weak.clone()));
         groups.in_background(maintenance::run(weak.clone()));
+        groups.in_background(disk_space::purge_logs(weak.clone()));
+        groups.in_background(verify::run(weak.clone()));
         groups.in_background(garbage::run(weak.clone()));
         groups.in_background(snapshots::run(weak.clone()));
         groups.in_background(snapshots::run_schedules(weak));
@@ -277,7 +281,7 @@ impl Groups {
         }
 
         let created = if Bug::CreationCancelled.is_on() {
-            Ok(self.clone().open_group(id).await.map(drop).map_err(|error| error.to_string()))
+            Ok(self.clone().open_group(id, Verify::AtOpen).await.map(drop).map_err(|error| error.to_string()))
         } else {
             let creation = self.creating.lock().entry(id).or_insert_with(|| self.create(id)).clone();
             creation.await
@@ -295,7 +299,7 @@ impl Groups {
         self.in_background(async move {
             let Some(groups) = node.upgrade() else { return };
             let began = Instant::now();
-            let opened = groups.open_group(id).await.map(drop).map_err(|error| error.to_string());
+            let opened = groups.open_group(id, Verify::AtOpen).await.map(drop).map_err(|error| error.to_string());
 
             // The requests may all have been cancelled.
             let _ = done.send(opened.clone());
@@ -440,7 +444,7 @@ impl Groups {
         tasks.spawn(work);
     }
 
-    async fn open_group(self: Arc<Self>, id: GroupId) -> io::Result<Arc<Group>> {
+    async fn open_group(self: Arc<Self>, id: GroupId, verify: Verify) -> io::Result<Arc<Group>> {
         let opening = self.opening.lock().await;
         if !*opening {
             return Err(io::Error::other("the node is shutting down"));
@@ -448,7 +452,7 @@ impl Groups {
         self.reopen_log().await?;
         match self.group(id) {
             Some(group) => Ok(group),
-            None => self.open_locked(id).await,
+            None => self.open_locked(id, verify).await,
         }
     }
 
@@ -494,7 +498,7 @@ impl Groups {
         *self.log.write() = log;
         self.lost_logs.store(lost, Ordering::Release);
         for id in recovered.into_keys() {
-            self.open_locked(id).await?;
+            self.open_locked(id, Verify::AtOpen).await?;
         }
         Ok(())
     }
@@ -522,9 +526,10 @@ impl Groups {
         Ok(None)
     }
 
-    async fn open_machine(&self, id: GroupId) -> io::Result<(Arc<Machine>, Option<Bytes>)> {
+    async fn open_machine(&self, id: GroupId, verify: Verify) -> io::Result<(Arc<Machine>, Option<Bytes>)> {
         let sole_copy = self.sole_copy(id)?;
-        let open = || Machine::open(id, self.env.records.clone(), self.records.clone(), self.fence.clone(), sole_copy);
+        let open =
+            || Machine::open(id, self.env.records.clone(), self.records.clone(), self.fence.clone(), sole_copy, verify);
         let mut opened = open().await;
         if matches!(opened, Err(OpenError::Poisoned)) {
             // All groups share the database.
@@ -535,9 +540,9 @@ impl Groups {
     }
 
     /// Opens a group that is not open. The caller holds `opening`.
-    async fn open_locked(self: &Arc<Self>, id: GroupId) -> io::Result<Arc<Group>> {
+    async fn open_locked(self: &Arc<Self>, id: GroupId, verify: Verify) -> io::Result<Arc<Group>> {
         let had_spool = spool::clear(&*self.env.disk, &spool_dir(id)).await?;
-        let (machine, position) = self.open_machine(id).await?;
+        let (machine, position) = self.open_machine(id, verify).await?;
         // Installing a snapshot deletes the records first, so their absence after a crash is no fault of the disk.
         let was_installing = had_spool && position.is_none() && !machine.were_lost();
         self.finish_force(id).await?;
@@ -553,6 +558,7 @@ impl Groups {
             guard: self.guard.clone(),
             era: self.guard.markers.group(id).era,
             followers: Arc::default(),
+            retention: Arc::new(Retention::new(&self.settings)),
             term_skip: if has_log {
                 Arc::new(super::raft::TermSkip::new(self.env.dice.roll()))
             } else {
@@ -587,7 +593,7 @@ impl Groups {
         self.reopen_log().await?;
         match self.group(id) {
             Some(_) => Ok(()),
-            None => self.open_locked(id).await.map(drop),
+            None => self.open_locked(id, Verify::AtOpen).await.map(drop),
         }
     }
 }

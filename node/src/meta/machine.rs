@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use weft_core::broken::{self, Variant};
 use weft_core::codec;
 use weft_core::entry::Command;
@@ -30,8 +30,9 @@ use weft_core::view::{Changes, Overlay, View, ViewError};
 use super::marks::Marks;
 use super::sessions::SessionKey;
 use super::spool::Spool;
+use super::watches::Watches;
 use crate::level::LevelFence;
-use crate::records::{self, OpenError, RecordStore, RecordStores};
+use crate::records::{self, Latency, OpenError, Page, RecordStore, RecordStores};
 
 /// Key of the record that holds the applied position. `weft_core::keys` reserves its first byte for the node.
 pub const POSITION: &[u8] = b"\x00position";
@@ -40,6 +41,16 @@ pub const POSITION: &[u8] = b"\x00position";
 const IDLE_CHECKS: u32 = 5;
 /// Changed records after which a batch is written, to bound its memory.
 const BATCH_CHANGES: usize = 16 << 10;
+/// Pieces of a snapshot that are loaded at once: 8 MiB.
+const PIECES_PER_LOAD: u64 = 16;
+
+/// When all records of a store are read, to find corruption.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verify {
+    AtOpen,
+    /// By [`super::verify`].
+    Later,
+}
 
 /// The result of an entry; `None` for an entry without a command.
 pub(crate) type Reply = Option<Result<Outcome, Refusal>>;
@@ -56,6 +67,7 @@ pub(crate) struct Machine {
     /// Index of the last entry applied.
     applied: watch::Sender<u64>,
     marks: Marks,
+    watches: Watches,
     /// Whether the records were found corrupt or missing and were discarded.
     lost: AtomicBool,
     /// A group whose records exist only in this database, which must therefore not be emptied.
@@ -72,6 +84,14 @@ pub(crate) struct Machine {
     mode: Mutex<Mode>,
     /// No later entry has changed a record that images carry; 0 until an entry is applied.
     changed_at: AtomicU64,
+    /// Whether the store is still the one that was opened without reading all records.
+    unverified: AtomicBool,
+    /// Signalled when a record cannot be read.
+    unreadable: Notify,
+    /// Pieces of snapshots that have been installed, as a sign of progress for their sender.
+    installed_pieces: AtomicU64,
+    queries: Latency,
+    batches: Latency,
 }
 
 impl Machine {
@@ -86,11 +106,21 @@ impl Machine {
         dir: PathBuf,
         fence: Arc<LevelFence>,
         sole_copy: Option<GroupId>,
+        verify: Verify,
     ) -> Result<(Arc<Machine>, Option<Bytes>), OpenError> {
         let unavailable = |error: &dyn std::fmt::Display| {
             OpenError::Unavailable(format!("{}: {error}; fix the cause and start the node again", dir.display()))
         };
-        let (store, lost) = match stores.try_open(&dir, group).await {
+
+        let mut unverified = verify == Verify::Later;
+        let mut opened =
+            if unverified { stores.open_unverified(&dir, group).await } else { stores.try_open(&dir, group).await };
+        if unverified && opened.as_ref().is_ok_and(|store| !can_start_from(&**store)) {
+            unverified = false;
+            opened = stores.try_open(&dir, group).await;
+        }
+
+        let (store, lost) = match opened {
             Ok(store) => (store, false),
             Err(OpenError::Poisoned) => return Err(OpenError::Poisoned),
             Err(OpenError::Unavailable(why)) => return Err(unavailable(&why)),
@@ -110,6 +140,11 @@ impl Machine {
         let machine = Machine {
             mode,
             changed_at: AtomicU64::new(0),
+            unverified: AtomicBool::new(unverified && !lost),
+            unreadable: Notify::new(),
+            installed_pieces: AtomicU64::new(0),
+            queries: Latency::new(),
+            batches: Latency::new(),
             group,
             stores,
             dir,
@@ -118,6 +153,7 @@ impl Machine {
             dirty: AtomicBool::new(false),
             applied: watch::Sender::new(0),
             marks: Marks::default(),
+            watches: Watches::default(),
             lost: AtomicBool::new(lost),
             sole_copy,
             failure: watch::Sender::new(None),
@@ -133,9 +169,11 @@ impl Machine {
     /// # Errors
     /// The store failed.
     pub(crate) async fn wipe(&self) -> io::Result<()> {
+        self.unverified.store(false, Ordering::Release);
         self.stores.wipe(&self.dir, self.group).await.map_err(failed)?;
         let fresh = self.stores.open(&self.dir, self.group).await.map_err(failed)?;
         *self.store.write() = fresh;
+        self.watches.reset();
         *self.sessions.lock() = None;
         Ok(())
     }
@@ -165,7 +203,9 @@ impl Machine {
 
     /// Drops the store of a replica that has stopped, so that the database can close while tasks still hold this.
     pub(crate) fn release(&self) {
+        self.unverified.store(false, Ordering::Release);
         self.marks.clear();
+        self.watches.reset();
         let store = std::mem::replace(&mut *self.store.write(), Arc::new(Released));
         drop(store);
         self.applied.send_modify(|_| {});
@@ -180,6 +220,19 @@ impl Machine {
     pub(crate) async fn until_failed(&self) -> String {
         let mut failure = self.failure.subscribe();
         failure.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn is_unverified(&self) -> bool {
+        self.unverified.load(Ordering::Acquire)
+    }
+
+    /// Has the replica reopened, which verifies all its records.
+    pub(crate) fn note_unreadable(&self) {
+        self.unreadable.notify_one();
+    }
+
+    pub(crate) async fn until_unreadable(&self) {
+        self.unreadable.notified().await;
     }
 
     fn write_failed(&self, error: ViewError) -> io::Error {
@@ -204,11 +257,19 @@ impl Machine {
     pub(crate) async fn apply(
         &self,
         entries: Vec<Option<Bytes>>,
-        mut position_after: impl FnMut(usize) -> (u64, Bytes),
+        position_after: impl FnMut(usize) -> (u64, Bytes),
     ) -> io::Result<Vec<Reply>> {
         if let Some(level) = entries.iter().flatten().filter_map(|entry| codec::raised_level(entry)).max() {
             self.fence.raise(level).await.map_err(io::Error::other)?;
         }
+        self.batches.run(|| self.apply_blocking(entries, position_after))
+    }
+
+    fn apply_blocking(
+        &self,
+        entries: Vec<Option<Bytes>>,
+        mut position_after: impl FnMut(usize) -> (u64, Bytes),
+    ) -> io::Result<Vec<Reply>> {
         let store = self.live();
         let base: &dyn View = &*store;
         let mut overlay = Overlay::new(base);
@@ -245,6 +306,7 @@ impl Machine {
                     let store = self.store.write();
                     store.write(&changes).map_err(|error| self.write_failed(error))?;
                     self.note_sessions(&changes);
+                    self.watches.note(&changes);
                     if intake::changes_mode(&changes) {
                         *self.mode.lock() = intake::mode(&**store).map_err(failed)?;
                     }
@@ -315,9 +377,49 @@ impl Machine {
         ask(&**store)
     }
 
+    /// Runs a client's query on one state of the records, whose mode it gets too. While queries wait for the disk they
+    /// read snapshots, so that they do not delay writes.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub(crate) fn query<T>(&self, ask: impl FnOnce(&dyn View, Mode) -> Result<T, ViewError>) -> Result<T, ViewError> {
+        self.queries.run(|| {
+            let store = self.store.read();
+            let mode = self.mode();
+            if !self.queries.yields_thread() {
+                return ask(&**store, mode);
+            }
+
+            let view = store.snapshot()?;
+            drop(store);
+            ask(&*view, mode)
+        })
+    }
+
+    /// Reads a page of a snapshot, off the caller's thread.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub(crate) async fn read_page(&self, view: Arc<dyn View + Send + Sync>, from: Vec<u8>) -> io::Result<Page> {
+        records::offload(&*self.stores, move || Page::read(&*view, &from)).await.map_err(failed)
+    }
+
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.store.read().stored_bytes()
+    }
+
+    pub(crate) fn installed_pieces(&self) -> u64 {
+        self.installed_pieces.load(Ordering::Relaxed)
+    }
+
     /// The feature level of the node's data directory.
     pub(crate) fn fence(&self) -> &LevelFence {
         &self.fence
+    }
+
+    /// The collectors of changed keys.
+    pub(crate) fn watches(&self) -> &Watches {
+        &self.watches
     }
 
     /// The snapshots taken at marker entries.
@@ -375,31 +477,52 @@ impl Machine {
     ///
     /// # Errors
     /// The store or the spool failed; the records are then unusable.
-    pub(crate) async fn install(&self, spool: Spool, index: u64, position: Bytes) -> io::Result<()> {
+    pub(crate) async fn install(self: &Arc<Self>, spool: Spool, index: u64, position: Bytes) -> io::Result<()> {
         self.wipe().await?;
-        let store = self.live();
+
+        let mut batch = Vec::new();
         for at in 0..spool.pieces() {
             let records = spool.read(at).await?;
             if let Some(level) = records.iter().find_map(|(key, value)| machine::feature_level_in(key, value)) {
                 self.fence.raise(level).await.map_err(io::Error::other)?;
             }
-            let changes: Changes = records
-                .into_iter()
-                .filter(|(key, _)| &key[..] != POSITION)
-                .filter(|(key, _)| !(broken::is(Variant::RepliesForgotten) && keys::is_reply(key)))
-                .map(|(key, value)| (key, Some(value)))
-                .collect();
-            store.write(&changes).map_err(failed)?;
+
+            batch.extend(records);
+            if (at + 1).is_multiple_of(PIECES_PER_LOAD) || at + 1 == spool.pieces() {
+                let machine = self.clone();
+                let batch = std::mem::take(&mut batch);
+                records::offload(&*self.stores, move || machine.load_blocking(batch)).await.map_err(failed)?;
+            }
+            self.installed_pieces.fetch_add(1, Ordering::Relaxed);
         }
+
+        let store = self.live();
         store.write(&Changes::from([(Bytes::from_static(POSITION), Some(position))])).map_err(failed)?;
         *self.sessions.lock() = None;
         *self.mode.lock() = intake::mode(&*store).map_err(failed)?;
         self.changed_at.store(index, Ordering::Release);
+        self.watches.reset();
         self.persist().await?;
         self.applied.send_replace(index);
         spool.remove().await;
         Ok(())
     }
+
+    fn load_blocking(&self, records: Vec<(Bytes, Bytes)>) -> Result<(), ViewError> {
+        let changes: Changes = records
+            .into_iter()
+            .filter(|(key, _)| &key[..] != POSITION)
+            .filter(|(key, _)| !(broken::is(Variant::RepliesForgotten) && keys::is_reply(key)))
+            .map(|(key, value)| (key, Some(value)))
+            .collect();
+        // Under the lock, so that nothing is written after `release`, when the next replica may have the store.
+        self.store.read().load_blocking(&changes)
+    }
+}
+
+/// Whether the records that opening a replica needs are readable.
+fn can_start_from(view: &dyn View) -> bool {
+    view.get(POSITION).is_ok() && machine::feature_level(view).is_ok() && intake::mode(view).is_ok()
 }
 
 fn failed(error: ViewError) -> io::Error {

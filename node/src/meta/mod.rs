@@ -46,6 +46,8 @@ mod sessions;
 mod snapshots;
 mod spool;
 pub(crate) mod upload;
+mod verify;
+pub(crate) mod watches;
 mod write_back;
 mod write_gate;
 

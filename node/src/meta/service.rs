@@ -390,14 +390,14 @@ impl MetaService {
         // mean that this replica does not know the snapshot yet, so errors fall through to the linearizable path.
         if matches!(parsed.query, Query::At { .. })
             && group.leading()
-            && let Ok((Ok(answer), verdict)) = group.read_local(|view| run(view, &parsed.query))
+            && let Ok((Ok(answer), verdict)) = group.query_local(|view| run(view, &parsed.query))
             && let Some(answer) = self.shown(&who, &group, volume, &mut parsed.query, answer)?
         {
             return reply(&parsed.query, Ok(answer), verdict);
         }
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let (found, verdict) = with_timeout(left, group.read(|view| run(view, &parsed.query))).await?;
+            let (found, verdict) = with_timeout(left, group.query(|view| run(view, &parsed.query))).await?;
             group.read_local(|view| fence::check(view, volume, fence_version))??;
             match found {
                 Ok(answer) => {

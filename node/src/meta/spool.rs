@@ -14,7 +14,8 @@ use crate::env::Disk;
 pub(crate) struct SpoolWriter {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    pieces: u64,
+    /// The checksum of each piece.
+    pieces: Vec<u32>,
     records: u64,
     sum: crc32fast::Hasher,
 }
@@ -27,7 +28,7 @@ impl SpoolWriter {
     pub(crate) async fn begin(disk: Arc<dyn Disk>, dir: PathBuf) -> io::Result<SpoolWriter> {
         clear(&*disk, &dir).await?;
         disk.make_folder(&dir).await?;
-        Ok(SpoolWriter { disk, dir, pieces: 0, records: 0, sum: crc32fast::Hasher::new() })
+        Ok(SpoolWriter { disk, dir, pieces: Vec::new(), records: 0, sum: crc32fast::Hasher::new() })
     }
 
     /// Stores the next encoded piece.
@@ -38,8 +39,14 @@ impl SpoolWriter {
         let piece: SnapshotPiece = codec::decode(body.clone())?;
         self.records += piece.records.len() as u64;
         self.sum.update(&body);
-        self.disk.write_small(&piece_path(&self.dir, self.pieces), &body).await?;
-        self.pieces += 1;
+
+        let path = piece_path(&self.dir, self.pieces.len() as u64);
+        self.pieces.push(crc32fast::hash(&body));
+        // No spool is used after a crash. Its first piece only explains why the records are missing.
+        match self.pieces.len() {
+            1 => self.disk.write_small(&path, &body).await?,
+            _ => self.disk.write_scratch(&path, vec![body]).await?,
+        }
         Ok(())
     }
 
@@ -62,13 +69,14 @@ impl SpoolWriter {
 pub(crate) struct Spool {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    pieces: u64,
+    /// The checksum of each piece.
+    pieces: Vec<u32>,
 }
 
 impl Spool {
     /// Number of pieces.
     pub(crate) fn pieces(&self) -> u64 {
-        self.pieces
+        self.pieces.len() as u64
     }
 
     /// The records of a piece.
@@ -77,6 +85,10 @@ impl Spool {
     /// The disk failed, or the piece is corrupt.
     pub(crate) async fn read(&self, at: u64) -> io::Result<Vec<(Bytes, Bytes)>> {
         let body = self.disk.read_small(&piece_path(&self.dir, at)).await?;
+        if self.pieces.get(at as usize) != Some(&crc32fast::hash(&body)) {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("piece {at} of the snapshot is corrupt")));
+        }
+
         let piece: SnapshotPiece = codec::decode(body)?;
         Ok(piece.records)
     }
@@ -95,10 +107,14 @@ impl Spool {
 /// The disk failed.
 pub(crate) async fn clear(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
     let names = disk.list(dir).await?;
-    for name in &names {
-        disk.remove(&dir.join(name)).await?;
+    let Some((last, others)) = names.split_last() else { return Ok(false) };
+    for name in others {
+        disk.remove_scratch(&dir.join(name)).await?;
     }
-    Ok(!names.is_empty())
+
+    // This flushes the directory.
+    disk.remove(&dir.join(last)).await?;
+    Ok(true)
 }
 
 fn piece_path(dir: &Path, at: u64) -> PathBuf {

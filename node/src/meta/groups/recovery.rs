@@ -19,7 +19,7 @@ use crate::identity::{DataDir, Identity};
 use crate::map::SharedMap;
 use crate::meta::log::GroupLog;
 use crate::meta::log_reset;
-use crate::meta::machine::POSITION;
+use crate::meta::machine::{POSITION, Verify};
 use crate::meta::raft::codec::{SnapshotPiece, encode};
 use crate::meta::raft::{self, OfflineReplica};
 use crate::records;
@@ -182,7 +182,7 @@ impl Groups {
         }
 
         let done = match work.await {
-            Ok(Then::Start) => self.open_locked(id).await.map(drop),
+            Ok(Then::Start) => self.open_locked(id, Verify::AtOpen).await.map(drop),
             other => other.map(drop),
         };
         if let Some(group) = stopped.filter(|_| done.is_err()) {

@@ -46,7 +46,7 @@ use weft_core::broken::{self, Variant};
 use weft_core::ids::GroupId;
 
 use self::record::{FIRST_RECORD, Header, Kind};
-use self::state::{ChainLink, Entry, Group, PendingRecord, Queued, SharedState, SingletonRecord};
+use self::state::{ChainLink, Group, PendingRecord, Queued, SharedState, SingletonRecord};
 use crate::disk::STALL_TIMEOUT;
 use crate::env::{Disk, Rng, WriteDone};
 
@@ -312,12 +312,12 @@ fn restore(state: &mut SharedState, group: u32, found: recover::RecoveredGroup) 
     let vote = found.vote.map(|(payload, at)| kept(0, payload, at));
     let purge = found.purge.map(|(index, payload, at)| kept(index, payload, at));
     let first = found.entries.first_key_value().map_or(0, |(index, _)| *index);
-    let mut entries = VecDeque::with_capacity(found.entries.len());
+    let mut restored = Group { vote, purge, first, entries: VecDeque::with_capacity(found.entries.len()) };
     for (at, len) in found.entries.into_values() {
         state.live_at(at, i64::from(record::size(len as usize).unwrap_or(record::HEAD_BYTES)));
-        entries.push_back(Entry { ticket: state.ticket(), at: Some(at), len, payload: None });
+        restored.push(state.ticket(), Some(at), len);
     }
-    state.groups.insert(group, Group { vote, purge, first, entries });
+    state.groups.insert(group, restored);
 }
 
 impl PendingRecord {
@@ -535,7 +535,7 @@ impl GroupLog {
                     if group.entries.is_empty() {
                         group.first = index;
                     }
-                    group.entries.push_back(Entry { ticket, at: None, len: payload.len() as u32, payload: None });
+                    group.push(ticket, None, payload.len() as u32);
                     state.cache(id, index, ticket, &payload);
                     records.push(PendingRecord { kind: Kind::Entry, group: id, index, payload, ticket, tail: None });
                 }
@@ -623,6 +623,11 @@ impl GroupLog {
     /// A summary of the group's state.
     pub fn state(&self) -> LogState {
         self.shared.state.lock().groups.get(&self.group).map(Group::state).unwrap_or_default()
+    }
+
+    /// The number of entries after `index`, and their payload bytes.
+    pub(crate) fn size_after(&self, index: u64) -> (u64, u64) {
+        self.shared.state.lock().groups.get(&self.group).and_then(|group| group.size_after(index)).unwrap_or_default()
     }
 
     fn keep(&self, kind: Kind, index: u64, payload: Bytes, done: WriteDone) {

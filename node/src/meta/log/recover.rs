@@ -248,7 +248,10 @@ fn replay_record(head: &Head, payload: Bytes, at: Position, groups: &mut BTreeMa
         // A slice would pin the whole read buffer in memory.
         Kind::Vote => group.vote = Some((Bytes::copy_from_slice(&payload), at)),
         Kind::Entry => {
-            group.entries.split_off(&head.index);
+            // Splitting allocates, and nearly every entry is simply the next.
+            if group.entries.last_key_value().is_some_and(|(last, _)| *last >= head.index) {
+                group.entries.split_off(&head.index);
+            }
             group.entries.insert(head.index, (at, head.len));
         }
         Kind::Relocated => {

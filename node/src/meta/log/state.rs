@@ -68,6 +68,8 @@ pub(super) struct Entry {
     /// `None` until a position is assigned.
     pub(super) at: Option<Position>,
     pub(super) len: u32,
+    /// The running total of the group's payload bytes, up to and including this entry.
+    pub(super) total: u64,
     /// The payload, while it is cached.
     pub(super) payload: Option<Bytes>,
 }
@@ -83,6 +85,18 @@ pub(super) struct Group {
 }
 
 impl Group {
+    pub(super) fn push(&mut self, ticket: u64, at: Option<Position>, len: u32) {
+        let total = self.entries.back().map_or(0, |last| last.total) + u64::from(len);
+        self.entries.push_back(Entry { ticket, at, len, total, payload: None });
+    }
+
+    /// The number of entries after `index` and their payload bytes, if there are any.
+    pub(super) fn size_after(&self, index: u64) -> Option<(u64, u64)> {
+        let from = index.checked_add(1)?.max(self.first);
+        let first = self.entry(from)?;
+        Some((self.last()? + 1 - from, self.entries.back()?.total - first.total + u64::from(first.len)))
+    }
+
     pub(super) fn entry(&self, index: u64) -> Option<&Entry> {
         self.entries.get(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
@@ -152,6 +166,8 @@ pub(super) struct SharedState {
 
 /// Memory overhead of a cached entry, in bytes.
 const ENTRY_COST: usize = 64;
+/// A group's index keeps memory for this many entries. It returns the rest once a backlog is purged.
+const USUAL_ENTRIES: usize = 128 << 10;
 
 impl SharedState {
     pub(super) fn new(segment_bytes: u32, cache_limit: usize, next_segment: u32, durable: Position) -> SharedState {
@@ -281,8 +297,8 @@ impl SharedState {
 
     /// Adjusts the live bytes of the segment that contains `at`.
     pub(super) fn live_at(&mut self, at: Position, bytes: i64) {
-        let link = self.chain.iter_mut().rev().find(|link| link.segment.number == at.segment());
-        if let Some(link) = link {
+        if let Ok(found) = self.chain.binary_search_by_key(&at.segment(), |link| link.segment.number) {
+            let link = &mut self.chain[found];
             link.live = link.live.checked_add_signed(bytes).expect("each record is added once and subtracted once");
         }
     }
@@ -349,6 +365,7 @@ impl SharedState {
                 let count = first.saturating_sub(group.first).min(group.entries.len() as u64) as usize;
                 gone.extend(group.entries.drain(..count));
                 group.first += count as u64;
+                group.entries.shrink_to((4 * group.entries.len()).max(USUAL_ENTRIES));
             }
             if let Some(end) = end {
                 let keep = end.saturating_sub(group.first).min(group.entries.len() as u64) as usize;

@@ -95,6 +95,16 @@ fn take_bytes(from: &mut Bytes, what: &'static str) -> Result<Bytes, Malformed> 
     if len > from.remaining() { Err(Malformed { what }) } else { Ok(from.split_to(len)) }
 }
 
+impl Wire for u64 {
+    const WHAT: &'static str = "number";
+    fn write(&self, out: &mut BytesMut) {
+        out.put_u64(*self);
+    }
+    fn read(from: &mut Bytes) -> Result<u64, Malformed> {
+        take_u64(from, Self::WHAT)
+    }
+}
+
 impl Wire for bool {
     const WHAT: &'static str = "flag";
     fn write(&self, out: &mut BytesMut) {

@@ -67,6 +67,11 @@ impl LogStore {
         self.0.purged.lock().clone()
     }
 
+    /// The number of entries after `index`, and their bytes.
+    pub(crate) fn size_after(&self, index: u64) -> (u64, u64) {
+        self.0.log.size_after(index)
+    }
+
     /// Records the membership as of the last applied entry.
     pub(crate) fn note_members(&self, members: &StoredMembership) {
         self.0.members.lock().clone_from(members);

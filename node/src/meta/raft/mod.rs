@@ -2,7 +2,8 @@
 //!
 //! The rest of the node sees only [`Consensus`]. `types` configures openraft's types, `codec` encodes its values, `log`
 //! implements its log storage on the node's segment log, `state_machine` its state machine on the group's records, and
-//! `network` its transport on gRPC; `pace` batches replication. openraft is not used outside this directory.
+//! `network` its transport on gRPC; `pace` batches replication, `transfer` sends snapshots, and `retention` purges the
+//! log. openraft is not used outside this directory.
 
 pub(crate) mod codec;
 mod divergence;
@@ -13,13 +14,16 @@ mod network;
 mod offline;
 mod pace;
 mod read_index;
+mod retention;
 mod state_machine;
 mod survey;
+mod transfer;
 mod types;
 
 pub(crate) use divergence::TermSkip;
 pub(crate) use log::{erase_log, logged_command};
 pub(crate) use offline::OfflineReplica;
+pub(crate) use retention::{Pressure, Retention};
 pub(crate) use survey::floor_of;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -191,8 +195,8 @@ impl Consensus {
             max_payload_entries: settings.max_batch.max(1),
             replication_lag_threshold: settings.snapshot_every + settings.keep_logs + 5000,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(settings.snapshot_every.max(1)),
-            max_in_snapshot_log_to_keep: settings.keep_logs,
-            purge_batch_size: (settings.snapshot_every / 8).clamp(1, 1024),
+            // Only `retention` purges.
+            max_in_snapshot_log_to_keep: u64::MAX,
             enable_pre_vote: Some(true),
             // A restarted leader's store may lag behind what it acknowledged. It must win an election to learn the
             // commit index.
@@ -412,22 +416,6 @@ impl Consensus {
         self.raft.trigger().transfer_leader(successor).await.map_err(stopped)
     }
 
-    /// Takes a Raft snapshot if more than `spared` entries were applied since the last one, and purges the log up to
-    /// `spared` entries before the snapshot.
-    ///
-    /// # Errors
-    /// The replica was stopped.
-    pub(crate) async fn purge_log(&self, spared: u64) -> Result<(), Refusal> {
-        let GroupStatus { applied, snapshot, purged, .. } = self.status();
-        if applied.saturating_sub(snapshot) > spared {
-            self.raft.trigger().snapshot().await.map_err(stopped)?;
-        }
-        if snapshot.saturating_sub(purged) > 2 * spared {
-            self.raft.trigger().purge_log(snapshot - spared).await.map_err(stopped)?;
-        }
-        Ok(())
-    }
-
     /// Moves the membership one step towards `wanted`. Returns true if it has converged.
     ///
     /// A new member joins as a learner and is then promoted. A previous incarnation of the same node is removed in the
@@ -544,6 +532,8 @@ impl Consensus {
                 }
                 Ok(codec::encode(&self.raft.handle_transfer_leader(request).await.map_err(stopped)?))
             }
+            kind::ASK_RETENTION => Ok(codec::encode(&self.held_as_leader())),
+            kind::ASK_PROGRESS => Ok(codec::encode(&self.machine.installed_pieces())),
             kind::CONFIRM => self.confirms(body).map_err(malformed),
             _ => Err(Refusal::Unsupported { what: format!("raft message kind {kind}") }),
         }
@@ -648,19 +638,21 @@ impl Consensus {
         if !self.is_rebuilding() {
             return false;
         }
-        let (leader, addr) = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let leader = metrics.current_leader.filter(|leader| *leader != self.me);
-            let addr = leader.and_then(|leader| metrics.membership_config.get_node(&leader).cloned());
-            (leader, addr.unwrap_or_default().addr)
-        };
-        if let Some(leader) = leader
-            && let Err(error) = self.network.link(leader, &addr).call(kind::ASK_SNAPSHOT, Bytes::new(), limit).await
+        if let Some(leader) = self.leader_link()
+            && let Err(error) = leader.call(kind::ASK_SNAPSHOT, Bytes::new(), limit).await
         {
-            tracing::warn!(group = %self.group, %error, %leader, "failed to request a snapshot");
+            tracing::warn!(group = %self.group, %error, leader = %leader.to, "failed to request a snapshot");
         }
         true
+    }
+
+    /// A link to the leader, if that is another replica.
+    fn leader_link(&self) -> Option<network::Link> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let leader = metrics.current_leader.filter(|leader| *leader != self.me)?;
+        let address = metrics.membership_config.get_node(&leader).cloned().unwrap_or_default();
+        Some(self.network.link(leader, &address.addr))
     }
 
     /// Sends a snapshot to a replica that lost its records.

@@ -2,7 +2,6 @@
 
 use std::future::Future;
 use std::io;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,16 +20,16 @@ use tokio::sync::oneshot;
 use tonic::transport::Channel;
 use weft_core::ids::{GroupId, ReplicaId, SiteId};
 use weft_core::refusal::Refusal;
-use weft_core::view::View;
 use weft_proto::link::MESSAGE_LIMIT;
 use weft_proto::pb::{RaftMessage, raft_client::RaftClient};
 use weft_proto::{PROTOCOL, status};
 
-use super::codec::{self, SnapshotEnd, SnapshotHead, SnapshotPiece, Wire};
+use super::codec::{self, SnapshotHead, Wire};
 use super::divergence::TermSkip;
 use super::followers::Followers;
 use super::messages::{AppendReply, WireVoteRequest};
 use super::pace::{self, Pacer};
+use super::retention::Retention;
 use super::state_machine::Image;
 use super::survey::position;
 use super::types::{Address, LogId, Snapshot, TypeConfig, Vote};
@@ -59,6 +58,10 @@ pub(crate) mod kind {
     pub(crate) const CONFIRM: u32 = 9;
     /// The reply to a sender that was reverted or is of an earlier era. It has no body.
     pub(crate) const STALE: u32 = 10;
+    /// Asks the leader after which index it keeps entries for other members. Earlier releases refuse it.
+    pub(crate) const ASK_RETENTION: u32 = 11;
+    /// Asks a replica how many pieces of snapshots it has installed. Earlier releases refuse it.
+    pub(crate) const ASK_PROGRESS: u32 = 12;
 }
 
 /// Delay before an error is returned to openraft, which would otherwise reopen the stream in a busy loop.
@@ -68,12 +71,6 @@ const ERROR_PAUSE: Duration = Duration::from_millis(50);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The lowest bandwidth at which a probe with entries does not time out: 2 Mbit/s.
 const SLOWEST_BYTES_PER_MS: u64 = 250;
-/// Bytes of records in one piece of a snapshot.
-const PIECE_BYTES: usize = 512 << 10;
-/// Interval at which a snapshot transfer is checked for progress.
-const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// A transfer fails after this long without progress, which includes the time to install the snapshot.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The sender's identity, and the means to reach other members.
 #[derive(Clone)]
@@ -88,6 +85,7 @@ pub(crate) struct Network {
     /// The era in which the replica was started.
     pub(crate) era: u64,
     pub(crate) followers: Arc<Followers>,
+    pub(crate) retention: Arc<Retention>,
     pub(crate) term_skip: Arc<TermSkip>,
 }
 
@@ -115,13 +113,13 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 /// A link to one member of the group.
 #[derive(Clone)]
 pub(crate) struct Link {
-    network: Network,
-    to: ReplicaId,
+    pub(super) network: Network,
+    pub(super) to: ReplicaId,
     fallback: String,
 }
 
 impl Link {
-    fn client(&self) -> Result<RaftClient<Channel>, Refusal> {
+    pub(super) fn client(&self) -> Result<RaftClient<Channel>, Refusal> {
         self.network.guard.check(self.network.group)?;
         let known = self.network.map.node(self.to.node).filter(|node| node.meta_replica() == self.to);
         let channel = match known {
@@ -131,7 +129,7 @@ impl Link {
         Ok(RaftClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT).max_encoding_message_size(MESSAGE_LIMIT))
     }
 
-    fn message(&self, kind: u32, body: Bytes) -> RaftMessage {
+    pub(super) fn message(&self, kind: u32, body: Bytes) -> RaftMessage {
         let message = RaftMessage {
             protocol: PROTOCOL,
             site: self.network.site.0,
@@ -236,64 +234,6 @@ impl Link {
             }
         })))
     }
-
-    /// Sends `head` and the records of `view`, and waits until the receiver has installed them.
-    ///
-    /// # Errors
-    /// The receiver rejected the snapshot, stalled or is unreachable; the store failed.
-    pub(crate) async fn send_snapshot(
-        &self,
-        head: SnapshotHead,
-        view: Arc<dyn View + Send + Sync>,
-    ) -> Result<SnapshotResponse<TypeConfig>, Refusal> {
-        let mut client = self.client()?;
-        let moved = Arc::new(AtomicU64::new(0));
-        let failed = Arc::new(parking_lot::Mutex::new(None));
-        let head = self.message(kind::SNAPSHOT_HEAD, codec::encode(&head));
-        let pieces = {
-            let link = self.clone();
-            let moved = moved.clone();
-            let failed = failed.clone();
-            futures::stream::unfold(Some(Cursor::new(view)), move |cursor| {
-                moved.fetch_add(1, Ordering::Relaxed);
-                let next = cursor.and_then(|mut cursor| match cursor.next() {
-                    Ok((kind, body)) => Some((link.message(kind, body), (!cursor.done).then_some(cursor))),
-                    Err(error) => {
-                        *failed.lock() = Some(error.to_string());
-                        None
-                    }
-                });
-                async move { next }
-            })
-        };
-        let call = client.snapshot(futures::stream::once(async move { head }).chain(pieces));
-        let mut call = std::pin::pin!(call);
-        let mut last = 0;
-        let mut still = Duration::ZERO;
-        let reply = loop {
-            match tokio::time::timeout(SNAPSHOT_CHECK_INTERVAL, &mut call).await {
-                Ok(Ok(reply)) => break reply.into_inner().body,
-                Ok(Err(status)) => {
-                    return Err(match failed.lock().take() {
-                        Some(why) => Refusal::DiskFailed { why },
-                        None => status::from_status(&status),
-                    });
-                }
-                Err(_) => {
-                    let now = moved.load(Ordering::Relaxed);
-                    still = if now == last { still + SNAPSHOT_CHECK_INTERVAL } else { Duration::ZERO };
-                    last = now;
-                    // The transfer makes no progress while the receiver installs.
-                    if still >= SNAPSHOT_TIMEOUT {
-                        return Err(Refusal::Unknown {
-                            why: format!("the snapshot transfer to replica {} stalled", self.to),
-                        });
-                    }
-                }
-            }
-        };
-        codec::decode(reply).map_err(|error| Refusal::Unknown { why: error.to_string() })
-    }
 }
 
 fn reply_timeout(option: &RPCOption) -> Duration {
@@ -342,50 +282,6 @@ impl Answers {
                 Err(_) => {}
             }
         }
-    }
-}
-
-/// Iterates over the records of a view, one piece at a time.
-struct Cursor {
-    view: Arc<dyn View + Send + Sync>,
-    from: Vec<u8>,
-    records: u64,
-    sum: crc32fast::Hasher,
-    last: bool,
-    done: bool,
-}
-
-impl Cursor {
-    fn new(view: Arc<dyn View + Send + Sync>) -> Cursor {
-        Cursor { view, from: Vec::new(), records: 0, sum: crc32fast::Hasher::new(), last: false, done: false }
-    }
-
-    /// The next piece, or the trailer after the last one.
-    fn next(&mut self) -> io::Result<(u32, Bytes)> {
-        if self.last {
-            self.done = true;
-            let end = SnapshotEnd { records: self.records, sum: self.sum.clone().finalize() };
-            return Ok((kind::SNAPSHOT_END, codec::encode(&end)));
-        }
-        let mut piece = SnapshotPiece::default();
-        let mut bytes = 0;
-        self.view
-            .scan(&self.from, &[0xff; 64], &mut |key, value| {
-                bytes += key.len() + value.len() + 8;
-                piece.records.push((Bytes::copy_from_slice(key), value.clone()));
-                if bytes < PIECE_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-            })
-            .map_err(io::Error::other)?;
-        self.last = bytes < PIECE_BYTES;
-        if let Some((key, _)) = piece.records.last() {
-            self.from.clear();
-            self.from.extend_from_slice(key);
-            self.from.push(0);
-        }
-        self.records += piece.records.len() as u64;
-        let body = codec::encode(&piece);
-        self.sum.update(&body);
-        Ok((kind::SNAPSHOT_PIECE, body))
     }
 }
 

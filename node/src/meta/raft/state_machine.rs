@@ -8,11 +8,11 @@ use futures::{Stream, TryStreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use tokio::sync::oneshot;
-use weft_core::view::View;
 
 use super::codec::{self, Position};
 use super::log::LogStore;
 use super::pace::Pacer;
+use super::transfer::Source;
 use super::types::{EntryPayload, LogId, Payload, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::meta::machine::Machine;
 use crate::meta::spool::Spool;
@@ -23,7 +23,7 @@ const BATCH: usize = 256;
 /// The data of a snapshot.
 pub(crate) enum Image {
     /// A view of the store, to be sent.
-    View(Arc<dyn View + Send + Sync>),
+    View(Source),
     /// A received snapshot, to be installed.
     Spooled(Spool),
     /// No data: the store was lost and is being rebuilt. Never sent, because such a replica does not lead.
@@ -197,7 +197,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
         let snapshot = match &self.rebuilt {
             Some(_) => Image::Missing,
-            None => Image::View(self.machine.snapshot()?),
+            None => Image::View(Source { machine: self.machine.clone(), view: self.machine.snapshot()? }),
         };
         Ok(Some(Snapshot { meta: self.meta(), snapshot }))
     }

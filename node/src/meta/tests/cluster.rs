@@ -64,6 +64,8 @@ pub(super) struct TestStores {
     pub(super) latency: Duration,
     /// How often a store was deleted.
     pub(super) wipes: Arc<AtomicU64>,
+    /// How long it takes to read a page or to load a batch.
+    pub(super) bulk_latency: Duration,
 }
 
 #[derive(Default)]
@@ -150,6 +152,10 @@ impl RecordStores for TestStores {
         self.stores.lock().remove(&group);
         tokio::time::sleep(self.latency).await;
         Ok(())
+    }
+    async fn offload(&self, work: Box<dyn FnOnce() + Send>) {
+        tokio::time::sleep(self.bulk_latency).await;
+        work();
     }
     async fn persist(&self, store: Arc<dyn RecordStore>) -> Result<(), ViewError> {
         store.persist_blocking()
@@ -361,6 +367,16 @@ impl Cluster {
         eventually("a volume to be created", || async {
             let group = self.group(self.leader().await);
             group.propose(None, Command::Site(command.clone())).await.ok()
+        })
+        .await;
+    }
+
+    /// Settles, and waits until all running nodes have purged their logs.
+    pub(super) async fn settle_and_purge(&self) {
+        self.settle().await;
+        eventually("the logs to be purged", || async {
+            let mut all = self.running().map(|at| self.group(at).status());
+            all.all(|status| status.purged > 0).then_some(())
         })
         .await;
     }

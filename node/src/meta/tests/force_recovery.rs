@@ -31,7 +31,7 @@ async fn the_survivor_continues_alone_and_returning_nodes_rejoin_as_new_members(
     for _ in 0..100 {
         last = cluster.take(1).await;
     }
-    cluster.settle().await;
+    cluster.settle_and_purge().await;
     let before = cluster.replica(0);
     let version = cluster.group(0).read_local(site::map).expect("a map").version;
     cluster.stop(0).await;

@@ -46,7 +46,7 @@ async fn a_requested_snapshot_is_installed_although_its_sender_stops() {
     for _ in 0..60 {
         cluster.take(1).await;
     }
-    cluster.settle().await;
+    cluster.settle_and_purge().await;
     let leader = cluster.leader().await;
     let slow = (leader + 1) % 3;
 
@@ -74,7 +74,7 @@ async fn an_interrupted_installation_is_not_reported_as_corruption() {
     for _ in 0..60 {
         cluster.take(1).await;
     }
-    cluster.settle().await;
+    cluster.settle_and_purge().await;
     let crashed = (cluster.leader().await + 1) % 3;
 
     for (has_spool, reported) in [(true, 0), (false, 1)] {
@@ -114,9 +114,13 @@ async fn members_are_added_and_removed() {
 #[tokio::test(start_paused = true)]
 async fn a_wiped_node_rejoins_as_a_new_member() {
     for raft in [quick(), RaftSettings { snapshot_every: 20, keep_logs: 2, ..quick() }] {
+        let is_purged = raft != quick();
         let mut cluster = Cluster::three(raft).await;
         for _ in 0..60 {
             cluster.take(1).await;
+        }
+        if is_purged {
+            cluster.settle_and_purge().await;
         }
         let wiped = (cluster.leader().await + 1) % 3;
         let former = cluster.replica(wiped);

@@ -7,6 +7,7 @@ mod leases;
 mod members;
 mod proposals;
 mod recovery;
+mod retention;
 mod snapshots;
 #[allow(dead_code, unreachable_pub, reason = "shared with other test crates")]
 #[path = "../../../../tests/src/support.rs"]

@@ -17,7 +17,7 @@ use crate::settings::RaftSettings;
 
 /// Frequent Raft snapshots and almost no log retention.
 fn short_log() -> RaftSettings {
-    RaftSettings { snapshot_every: 50, keep_logs: 5, ..quick() }
+    RaftSettings { snapshot_every: 50, keep_logs: 1, ..quick() }
 }
 
 #[tokio::test(start_paused = true)]
@@ -74,7 +74,7 @@ async fn a_replica_requests_a_snapshot_for_records_lost_beyond_the_log() {
     for _ in 0..200 {
         cluster.take(1).await;
     }
-    cluster.settle().await;
+    cluster.settle_and_purge().await;
     let lost = (cluster.leader().await + 1) % 3;
     cluster.stop(lost).await;
     cluster.nodes[lost].stores.lose(GROUP);
@@ -96,7 +96,7 @@ async fn a_replica_that_lost_its_records_and_lags_behind_the_log_recovers() {
     for _ in 0..200 {
         cluster.take(1).await;
     }
-    cluster.settle().await;
+    cluster.settle_and_purge().await;
     let lost = (cluster.leader().await + 1) % 3;
     cluster.stop(lost).await;
     for _ in 0..300 {
@@ -116,7 +116,7 @@ async fn a_replica_without_records_does_not_lead() {
     for _ in 0..200 {
         cluster.take(1).await;
     }
-    cluster.settle().await;
+    cluster.settle_and_purge().await;
     for at in 0..3 {
         cluster.stop(at).await;
     }
@@ -367,7 +367,7 @@ async fn records_that_become_corrupt_under_a_running_replica_are_rebuilt() {
     for _ in 0..200 {
         cluster.take(1).await;
     }
-    cluster.settle().await;
+    cluster.settle_and_purge().await;
     let leader = cluster.leader().await;
     assert_eq!(cluster.groups(leader).records_thrown_away(), 0);
     cluster.nodes[leader].stores.corrupt(GROUP);

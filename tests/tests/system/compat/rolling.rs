@@ -28,8 +28,8 @@ const WEFT_0_1: Release = Release { version: "0.1.0", format: 5, variable: "WEFT
 const WEFT_0_2: Release = Release { version: "0.2.0", format: 10, variable: "WEFT_RELEASED_BINARY_0_2" };
 const WEFT_0_2_1: Release = Release { version: "0.2.1", format: 15, variable: "WEFT_RELEASED_BINARY_0_2_1" };
 
-/// A Raft log that is long enough for a quick restart, and is soon purged during a longer one.
-const SHORT_LOG: &str = "[raft]\nsnapshot_every = 200\nkeep_logs = 200";
+/// A Raft log that is soon purged: this build keeps about 200 entries for a node that is down.
+const SHORT_LOG: &str = "[raft]\nsnapshot_every = 200\nkeep_logs = 2";
 
 impl Release {
     fn binary(&self) -> PathBuf {
