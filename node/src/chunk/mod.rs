@@ -15,8 +15,8 @@
 //! `disk_health` notices a disk that hangs or stays slow.
 
 mod admission;
-mod audit;
 mod anti_entropy;
+mod audit;
 mod catchup;
 mod census;
 mod compare;
