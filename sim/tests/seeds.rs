@@ -128,6 +128,12 @@ fn a_bad_disk_is_reported_and_returns() {
 }
 
 #[test]
+fn a_leader_whose_disk_hangs_steps_down() {
+    let (ok, said) = weft_sim(&["run", "--seeds", "1", "--from", "7", "--drill", "bad-disk"]);
+    assert!(ok && count(&said, "slow_disks") == 1, "{said}");
+}
+
+#[test]
 fn a_standby_keeps_what_its_source_has_forgotten() {
     let (ok, said) = weft_sim(&["run", "--seeds", "1", "--from", &first_seed(), "--drill", "older-source"]);
     assert!(ok && count(&said, "restores") == 1 && count(&said, "reads") > 0, "{said}");

@@ -10,7 +10,7 @@ use futures::Stream;
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::codec::{self, PurgeMark};
 use super::types::{Entry, EntryPayload, LogId, Payload, StoredMembership, TypeConfig, Vote};
@@ -28,6 +28,8 @@ struct Inner {
     log: GroupLog,
     /// The last saved vote, cached.
     vote: Mutex<Option<Vote>>,
+    /// The last vote whose write has begun since the start.
+    newest_vote: watch::Sender<Option<Vote>>,
     /// The membership as of the last applied entry, for purge markers.
     members: Mutex<StoredMembership>,
     purged: Mutex<Option<PurgeMark>>,
@@ -46,6 +48,7 @@ impl LogStore {
         Ok(LogStore(Arc::new(Inner {
             log,
             vote: Mutex::new(vote),
+            newest_vote: watch::Sender::new(None),
             members: Mutex::new(members),
             purged: Mutex::new(purged),
         })))
@@ -54,6 +57,17 @@ impl LogStore {
     /// The last saved vote. A vote is never granted before it is visible here.
     pub(crate) fn vote(&self) -> Option<Vote> {
         *self.0.vote.lock()
+    }
+
+    /// Whether a vote for a later leader is saved or being saved. openraft answers nothing and updates no metrics while
+    /// it waits for that write, so on a hung disk only this shows that a leader is deposed.
+    pub(super) fn supersedes(&self, vote: &Vote) -> bool {
+        self.0.newest_vote.borrow().is_some_and(|newest| newest.leader_id > vote.leader_id)
+    }
+
+    /// Subscribes to changes of [`LogStore::supersedes`].
+    pub(super) fn watch_votes(&self) -> watch::Receiver<Option<Vote>> {
+        self.0.newest_vote.subscribe()
     }
 
     /// Whether the group has no state in the log, not even a vote.
@@ -217,6 +231,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.0.newest_vote.send_replace(Some(*vote));
+
         let bytes = codec::encode(vote);
         durably(|done| self.0.log.save_vote(bytes, done)).await?;
         *self.0.vote.lock() = Some(*vote);

@@ -308,10 +308,11 @@ impl Consensus {
         let index = |id: &Option<LogId>| id.map_or(0, |id| id.index);
         let membership = metrics.membership_config.membership();
         let settled = index(&metrics.local_committed) >= index(metrics.membership_config.log_id());
+        let is_current = !self.log.supersedes(&metrics.vote);
         GroupStatus {
             changing: membership.get_joint_config().len() > 1 || !settled,
-            leading: metrics.state == ServerState::Leader,
-            leader: metrics.current_leader,
+            leading: metrics.state == ServerState::Leader && is_current,
+            leader: metrics.current_leader.filter(|_| is_current),
             term: metrics.current_term,
             last_log: metrics.last_log_index.unwrap_or(0),
             committed: index(&metrics.local_committed),
@@ -326,14 +327,17 @@ impl Consensus {
 
     /// The leader, as far as this replica knows.
     pub(crate) fn leader(&self) -> Option<ReplicaId> {
-        self.raft.server_metrics().borrow_watched().current_leader
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        if self.log.supersedes(&metrics.vote) { None } else { metrics.current_leader }
     }
 
     /// The term in which this replica leads, if it does.
     pub(crate) fn led_term(&self) -> Option<u64> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        (metrics.state == ServerState::Leader).then_some(metrics.vote.leader_id.term)
+        let leads = metrics.state == ServerState::Leader && !self.log.supersedes(&metrics.vote);
+        leads.then_some(metrics.vote.leader_id.term)
     }
 
     /// Calls `see` with whether this replica is the leader, now and on every change, until the replica stops; then
@@ -341,21 +345,24 @@ impl Consensus {
     pub(crate) async fn watch_leading(&self, mut see: impl FnMut(bool)) -> String {
         let mut metrics = self.raft.server_metrics();
         let mut state = self.raft.metrics();
+        let mut votes = self.log.watch_votes();
         let mut seen = None;
         loop {
-            let led = {
-                let metrics = metrics.borrow_and_update();
-                (metrics.state == ServerState::Leader).then_some(metrics.vote.leader_id.term)
-            };
-            if let Some(leading) = leadership_change(&mut seen, led) {
+            if let Some(leading) = leadership_change(&mut seen, self.led_term()) {
                 see(leading);
             }
             if let Err(error) = &state.borrow_and_update().running_state {
                 see(false);
                 return error.to_string();
             }
+
             // The metrics channel closes when the replica stops.
-            if metrics.changed().await.is_err() {
+            let has_stopped = tokio::select! {
+                biased;
+                changed = metrics.changed() => changed.is_err(),
+                Ok(()) = votes.changed() => false,
+            };
+            if has_stopped {
                 see(false);
                 let why = state.borrow_and_update().running_state.clone();
                 return why.err().map_or_else(|| "stopped".to_string(), |error| error.to_string());
