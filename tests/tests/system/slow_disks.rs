@@ -15,8 +15,9 @@ const SLOW_FLUSHES: &str = "
     #include <sys/syscall.h>
     #include <unistd.h>
 
-    int fsync(int fd) { usleep(60000); return syscall(SYS_fsync, fd); }
-    int fdatasync(int fd) { usleep(60000); return syscall(SYS_fdatasync, fd); }
+    static void delay(void) { do usleep(60000); while (access(HUNG, F_OK) == 0); }
+    int fsync(int fd) { delay(); return syscall(SYS_fsync, fd); }
+    int fdatasync(int fd) { delay(); return syscall(SYS_fdatasync, fd); }
 
     __attribute__((constructor)) static void refuse_durable_writes(void) {
         struct sock_filter filter[] = {
@@ -33,9 +34,10 @@ const SLOW_FLUSHES: &str = "
     }
 ";
 
-fn slow_flushes(dir: &Path) -> PathBuf {
+/// Builds the library to preload. Its flushes hang while `dir` has a file `hung`.
+pub(crate) fn slow_flushes(dir: &Path) -> PathBuf {
     let [source, library] = ["slow.c", "slow.so"].map(|name| dir.join(name));
-    std::fs::write(&source, SLOW_FLUSHES).unwrap();
+    std::fs::write(&source, format!("#define HUNG {:?}{SLOW_FLUSHES}", dir.join("hung"))).unwrap();
     run("cc", &["-shared", "-fPIC", "-o", library.to_str().unwrap(), source.to_str().unwrap()]);
     library
 }

@@ -7,6 +7,7 @@ use rand::rngs::SmallRng;
 use weft_tests::{Cluster, flip, free_port};
 
 use super::Site;
+use crate::slow_disks::slow_flushes;
 
 const REPLACE: &str = "Replace a node";
 
@@ -54,6 +55,26 @@ fn a_node_returns_after_an_outage_a_move_and_a_change_of_disk() {
         site.cluster.nodes[1].start();
     });
     site.compare_files();
+    site.finish();
+}
+
+#[test]
+fn writes_go_on_while_a_disk_hangs() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut site = Site::new(Cluster::start_secure(3));
+    site.cluster.nodes[2].stop();
+    site.cluster.nodes[2].preload = Some(slow_flushes(dir.path()));
+    site.cluster.nodes[2].start();
+    site.cluster.wait_healthy();
+
+    site.as_told("A slow or hung disk", "A hung disk is evicted whenever writes can go on without it", |site| {
+        fs::write(dir.path().join("hung"), "").unwrap();
+        let name = &site.volumes[0];
+        site.shell.run(&format!("seq 100000 >{name}/more; weft --timeout 3m put {name}/more /{name}/tree/more"));
+        site.finding("disk_degraded");
+    });
+
+    fs::remove_file(dir.path().join("hung")).unwrap();
     site.finish();
 }
 
