@@ -46,14 +46,15 @@ fn writes_avoid_a_full_server() {
     let mut mount = cluster.mount();
     write_all(&cluster, &mount.path, 0..4);
     let ballast = Ballast::leave(&cluster.nodes[3].directory, 390);
-    // Writers prefer free space, so the server may never use up its last segment and be marked full.
-    write_all(&cluster, &mount.path, 4..12);
-
-    drop(ballast);
-    let ballast = Ballast::leave(&cluster.nodes[3].directory, 190);
-    wait_for("the small server to be marked critically full", || status_of(&cluster, 4).as_deref() == Some("packed"));
-    let files = 20;
-    write_all(&cluster, &mount.path, 12..files);
+    let mut files = 4;
+    // Three of four servers hold each chunk.
+    wait_for("the small server to be marked full", || {
+        write_all(&cluster, &mount.path, files..files + 1);
+        files += 1;
+        status_of(&cluster, 4).as_deref() == Some("full")
+    });
+    write_all(&cluster, &mount.path, files..files + 8);
+    files += 8;
     evict(&mount.path);
     check(&mount.path, 0..files);
     for n in 0..files {

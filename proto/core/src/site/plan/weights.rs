@@ -84,8 +84,9 @@ fn by_free_space(round: &Round<'_>, pgs: &[&Pg]) -> Vec<(PgId, u8)> {
     let mut counts: BTreeMap<NodeId, u64> = BTreeMap::new();
     pgs.iter().flat_map(|pg| written(pg)).for_each(|node| *counts.entry(node).or_default() += 1);
 
+    // A disk that is down to its reserve uses up its last segments, so that it is reported as full and replaced.
     let part = |node: NodeId| {
-        let report = round.report(node).filter(|report| report.total_bytes > 0)?;
+        let report = round.report(node).filter(|report| report.total_bytes > 0 && report.free_bytes > 0)?;
         Some(report.free_bytes / counts.get(&node)?)
     };
     let mut parts: Vec<_> = pgs.iter().filter_map(|pg| Some((written(pg).filter_map(part).min()?, pg.id))).collect();
