@@ -1,6 +1,8 @@
 //! The record store on fjall: one database per data directory, and one keyspace per group. Its journal is synced only
 //! by `persist`, because the Raft log provides durability.
 
+mod snapshot;
+
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -10,21 +12,24 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fjall::{AbstractTree, Database, Guard, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot};
+use fjall::{AbstractTree, Database, Guard, Keyspace, KeyspaceCreateOptions, KvPair, PersistMode, Readable};
 use parking_lot::Mutex;
 use weft_core::ids::GroupId;
 use weft_core::view::{Changes, View, ViewError};
 
+use self::snapshot::PinnedSnapshot;
 use super::cache::CachedStore;
 use super::checksums::{seal, unseal};
 use super::fjall_compaction::Compactors;
-use super::fjall_journal::{self, CHECKPOINT_KEY, Checkpoint};
+use super::fjall_journal::{self, CHECKPOINT_KEY, Checkpoint, LINK_KEY, Link, Needed};
 use super::write_buffer::{Gate, WriteBuffer};
 use super::{OpenError, RecordStore, RecordStores, blocking, fjall_manifest, guarded, quarantine};
 
 /// Default memtable size at which a group flushes. A busy group can briefly use up to five times this.
 /// [`FjallStore::flush_if_full`] triggers the flush; fjall's own limit is never reached.
 const MEMTABLE_BYTES: u64 = 8 << 20;
+/// Up to this many groups always get a whole memtable and record cache each.
+const FULL_SHARES: u64 = 4;
 /// Bytes of full journals at which the memtables that keep them are flushed: fjall's minimum, which is one journal.
 const JOURNAL_BYTES: u64 = 64 << 20;
 /// Records that even an unverified open reads. That takes milliseconds, and covers a small group.
@@ -58,12 +63,19 @@ struct Db {
     compactors: Compactors,
     database: Database,
     path: PathBuf,
+    needed: Needed,
     /// fjall blocks the writes of all keyspaces while it syncs its journal, and for the 7 to 21 flushes with which it
     /// creates or deletes a keyspace.
     gate: Gate,
 }
 
 impl Db {
+    /// A group's share of some memory: `each`, unless all groups would then exceed both `total` and a few such shares.
+    fn share(&self, each: u64, total: u64) -> u64 {
+        let groups = self.database.keyspace_count().max(1) as u64;
+        each.min(total.max(each.saturating_mul(FULL_SHARES)) / groups)
+    }
+
     /// Makes all earlier writes durable. fjall blocks writers while it syncs, so most of the journal data is synced
     /// beforehand, outside its lock.
     fn persist(&self) -> Result<(), ViewError> {
@@ -88,7 +100,7 @@ impl Db {
 }
 
 impl FjallRecords {
-    /// Each database gets a block cache of `cache_bytes`, and each group a record cache of `hot_bytes`.
+    /// Each database gets a block cache of `cache_bytes`, and each group a record cache of up to `hot_bytes`.
     pub fn new(cache_bytes: u64, hot_bytes: usize) -> FjallRecords {
         FjallRecords { cores: 1, cache_bytes, hot_bytes, memtable_bytes: MEMTABLE_BYTES, open: Arc::default() }
     }
@@ -117,7 +129,8 @@ impl FjallRecords {
 
         let store = blocking(move || Ok(open())).await.map_err(OpenError::corrupt)??;
         let gate = store.db.gate.clone();
-        Ok(CachedStore::before(Arc::new(WriteBuffer::before(store, gate)), self.hot_bytes))
+        let hot_bytes = store.db.share(self.hot_bytes as u64, 0) as usize;
+        Ok(CachedStore::before(Arc::new(WriteBuffer::before(store, gate)), hot_bytes))
     }
 }
 
@@ -142,7 +155,7 @@ fn database(stores: &FjallRecords, path: &Path) -> Result<Arc<Db>, OpenError> {
         return Ok(db);
     }
     fjall_manifest::verify(path)?;
-    fjall_journal::trim(path).map_err(|error| OpenError::Unavailable(format!("trim the journals: {error}")))?;
+    let needed = fjall_journal::prepare(path)?;
 
     let mut tries = 0;
     let db = loop {
@@ -164,7 +177,7 @@ fn database(stores: &FjallRecords, path: &Path) -> Result<Arc<Db>, OpenError> {
         }
     };
     let compactors = Compactors::for_cores(stores.cores);
-    let db = Arc::new(Db { compactors, database: db, path: path.to_path_buf(), gate: Gate::default() });
+    let db = Arc::new(Db { compactors, database: db, path: path.to_path_buf(), needed, gate: Gate::default() });
     open.insert(path.to_path_buf(), Arc::downgrade(&db));
     Ok(db)
 }
@@ -182,8 +195,11 @@ fn delete_keyspace(db: &Db, group: GroupId) -> Result<(), ViewError> {
     guarded(|| db.database.delete_keyspace(keyspace))?.map_err(error("delete a keyspace"))
 }
 
-/// Checks that the tables have all that the journal may have been trimmed of, and reads the first `limit` records.
+/// Checks that the tables have all that the journal lacks, and reads the first `limit` records.
 fn verify(db: &Db, keyspace: &Keyspace, limit: usize) -> Result<(), OpenError> {
+    if keyspace.tree.get_highest_persisted_seqno() < db.needed.get(&keyspace.id()).copied() {
+        return Err(OpenError::Corrupt("a part of the journal is missing".into()));
+    }
     if let Some(checkpoint) = keyspace.get(CHECKPOINT_KEY).map_err(open_error("read the checkpoint"))? {
         let below = Checkpoint::decode(&checkpoint).map_or(u64::MAX, |checkpoint| checkpoint.below);
         if keyspace.tree.get_highest_persisted_seqno() < Some(below) {
@@ -255,6 +271,8 @@ struct FjallStore {
     flush_thread: Mutex<Option<JoinHandle<()>>>,
     /// Records deleted since the last major compaction.
     removed: AtomicU64,
+    /// [`Link::own`] of the last batch. Held during a write.
+    last_link: Mutex<u64>,
 }
 
 /// A key that sorts after all records, so no scan reaches it.
@@ -264,9 +282,19 @@ impl FjallStore {
     fn open(stores: &FjallRecords, path: &Path, group: GroupId) -> Result<FjallStore, OpenError> {
         let db = database(stores, path)?;
         let keyspace = keyspace(&db, group)?;
-        let memtable_bytes = stores.memtable_bytes;
+        let memtable_bytes = db.share(stores.memtable_bytes, stores.cache_bytes);
+        let link = keyspace.get(LINK_KEY).map_err(open_error("read the last link"))?;
+        let last_link = Mutex::new(link.and_then(|link| Link::decode(&link)).map_or(0, |link| link.own));
+
         // The number of earlier deletions is unknown; the next major compaction reclaims them too.
-        Ok(FjallStore { keyspace, db, memtable_bytes, flush_thread: Mutex::default(), removed: AtomicU64::new(0) })
+        Ok(FjallStore {
+            keyspace,
+            db,
+            memtable_bytes,
+            flush_thread: Mutex::default(),
+            removed: AtomicU64::new(0),
+            last_link,
+        })
     }
 
     /// Flushes the memtable to a table. Writes a sentinel first, because the memtable must not be empty.
@@ -348,11 +376,11 @@ fn write_table(keyspace: &Keyspace, db: &Db) -> Result<(), ViewError> {
 
 /// Verifies each record of an iteration and passes it to `each`.
 fn walk(
-    records: impl Iterator<Item = Guard>,
+    records: impl Iterator<Item = fjall::Result<KvPair>>,
     each: &mut dyn FnMut(&[u8], &Bytes) -> ControlFlow<()>,
 ) -> Result<(), ViewError> {
     for record in records {
-        let (key, stored) = record.into_inner().map_err(error("scan"))?;
+        let (key, stored) = record.map_err(error("scan"))?;
         if each(&key, &unseal(&key, &stored)?).is_break() {
             break;
         }
@@ -372,8 +400,11 @@ impl View for FjallStore {
         to: &[u8],
         each: &mut dyn FnMut(&[u8], &Bytes) -> ControlFlow<()>,
     ) -> Result<(), ViewError> {
+        if from >= to {
+            return Ok(());
+        }
         // An iteration over the keyspace itself may see part of a batch.
-        if from >= to { Ok(()) } else { walk(self.db.database.snapshot().range(&self.keyspace, from..to), each) }
+        walk(self.db.database.snapshot().range(&self.keyspace, from..to).map(Guard::into_inner), each)
     }
 }
 
@@ -388,7 +419,14 @@ impl RecordStore for FjallStore {
         }
         let removed = changes.values().filter(|change| change.is_none()).count() as u64;
         self.removed.fetch_add(removed, Ordering::Relaxed);
+
+        let mut last_link = self.last_link.lock();
+        let link = Link { own: self.db.database.seqno(), previous: *last_link };
+        batch.insert(&self.keyspace, LINK_KEY, link.encode());
         batch.commit().map_err(error("write"))?;
+        *last_link = link.own;
+        drop(last_link);
+
         self.flush_if_full();
         Ok(())
     }
@@ -418,9 +456,7 @@ impl RecordStore for FjallStore {
     }
 
     fn snapshot(&self) -> Result<Arc<dyn View + Send + Sync>, ViewError> {
-        let snapshot = self.db.database.snapshot();
-        let keyspace = self.keyspace.clone();
-        Ok(Arc::new(FjallSnapshot { snapshot, keyspace, _db: self.db.clone() }))
+        Ok(Arc::new(PinnedSnapshot::take(&self.db, &self.keyspace)))
     }
 
     fn persist_blocking(&self) -> Result<(), ViewError> {
@@ -438,28 +474,6 @@ impl RecordStore for FjallStore {
         self.removed.fetch_sub(removed, Ordering::Relaxed);
         // The tables that were replaced are removed with the next flush.
         self.flush()
-    }
-}
-
-struct FjallSnapshot {
-    snapshot: Snapshot,
-    keyspace: Keyspace,
-    _db: Arc<Db>,
-}
-
-impl View for FjallSnapshot {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        let stored = self.snapshot.get(&self.keyspace, key).map_err(error("get"))?;
-        stored.map(|stored| unseal(key, &stored)).transpose()
-    }
-
-    fn scan(
-        &self,
-        from: &[u8],
-        to: &[u8],
-        each: &mut dyn FnMut(&[u8], &Bytes) -> ControlFlow<()>,
-    ) -> Result<(), ViewError> {
-        if from >= to { Ok(()) } else { walk(self.snapshot.range(&self.keyspace, from..to), each) }
     }
 }
 

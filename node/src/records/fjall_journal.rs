@@ -1,4 +1,4 @@
-//! Trims fjall's journals before the database is opened, so that a start replays only the memtables.
+//! Checks and trims fjall's journals before the database is opened, so that a start replays only the memtables.
 //!
 //! fjall rotates a journal at 64 MB, and at open decodes every record in it, only to skip those that are in tables.
 //! That takes seconds. So each flush is followed by a *checkpoint*: a record which says that the keyspace's batches
@@ -10,14 +10,19 @@
 //! - A file is replaced atomically, and any mix of trimmed and untrimmed files recovers to the same records.
 //! - A checkpoint counts only if the tables are as new as it says. It stays, and the store checks it too.
 
+mod gaps;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, SeekFrom};
+use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Seek, SeekFrom};
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
 use bytes::Buf;
 use xxhash_rust::xxh3::xxh3_64;
+
+pub(super) use self::gaps::{LINK_KEY, Link, Needed};
+use super::OpenError;
 
 /// The key of a keyspace's checkpoint, which no scan reaches.
 pub(super) const CHECKPOINT_KEY: [u8; 66] = [0xff; 66];
@@ -64,56 +69,84 @@ pub(super) fn current_manifest(keyspace: &Path) -> Option<u64> {
     current.first_chunk().copied().map(u64::from_le_bytes)
 }
 
+struct Journal {
+    path: PathBuf,
+    /// Up to the first that is not intact.
+    batches: Vec<Batch>,
+    /// Something other than zeroes follows them.
+    is_torn: bool,
+}
+
 /// An intact batch, all of one keyspace.
 struct Batch {
     bytes: u64,
     keyspace: u64,
     seqno: u64,
     checkpoint: Option<Checkpoint>,
+    link: Option<Link>,
     is_flushed: bool,
 }
 
 /// Does nothing to a database that is absent, in use, or of another format.
 ///
 /// # Errors
-/// A replaced journal may not be durable, so the database must not be opened; a journal cannot be read.
-pub(super) fn trim(database: &Path) -> io::Result<()> {
-    let Ok(lock) = File::open(database.join("lock")) else { return Ok(()) };
+/// The journals have a gap or cannot be read, or a replaced one may not be durable. The database must not be opened.
+pub(super) fn prepare(database: &Path) -> Result<Needed, OpenError> {
+    let Ok(lock) = File::open(database.join("lock")) else { return Ok(Needed::new()) };
     if !fs::read(database.join("version")).is_ok_and(|version| version == MAGIC) || lock.try_lock().is_err() {
-        return Ok(());
+        return Ok(Needed::new());
+    }
+
+    let unavailable = |error| OpenError::Unavailable(format!("prepare the journals: {error}"));
+    let prepared = read_journals(database).map_err(unavailable).and_then(|journals| {
+        let needed = gaps::check(database, &journals).map_err(OpenError::Corrupt)?;
+        trim(database, journals).map_err(unavailable)?;
+        Ok(needed)
+    });
+    lock.unlock().map_err(unavailable)?;
+    prepared
+}
+
+fn trim(database: &Path, journals: Vec<Journal>) -> io::Result<()> {
+    // Without any journal fjall would count from zero again, and scans would miss what is in the tables.
+    if journals.is_empty() {
+        tracing::warn!("the journal of the records is missing; continuing from their tables");
+        File::create_new(database.join("0.jnl"))?;
     }
 
     let temporary = database.join(TEMPORARY);
     let mut checkpoints = BTreeMap::new();
-    for journal in journals(database)?.values().rev() {
-        let mut batches = read_batches(journal)?;
+    for Journal { path, mut batches, .. } in journals.into_iter().rev() {
         mark_flushed(database, &mut batches, &mut checkpoints);
         if batches.iter().filter(|batch| batch.is_flushed).map(|batch| batch.bytes).sum::<u64>() < MIN_GAIN_BYTES {
             continue;
         }
 
-        if let Err(error) = copy_unflushed(journal, &batches, &temporary).and_then(|()| fs::rename(&temporary, journal))
-        {
+        if let Err(error) = copy_unflushed(&path, &batches, &temporary).and_then(|()| fs::rename(&temporary, &path)) {
             // On a full disk, for example. The next start overwrites whatever is left of the copy.
-            tracing::warn!(%error, journal = %journal.display(), "cannot trim a journal; replaying all of it");
+            tracing::warn!(%error, journal = %path.display(), "cannot trim a journal; replaying all of it");
             let _ = fs::remove_file(&temporary);
         }
     }
 
     // Also for the rename of an earlier process, which may have been killed before this.
-    File::open(database)?.sync_all()?;
-    lock.unlock()
+    File::open(database)?.sync_all()
 }
 
-fn journals(database: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
-    let mut journals = BTreeMap::new();
+fn keyspace_dir(database: &Path, keyspace: u64) -> PathBuf {
+    database.join(format!("keyspaces/{keyspace}"))
+}
+
+/// Oldest first.
+fn read_journals(database: &Path) -> io::Result<Vec<Journal>> {
+    let mut journals: BTreeMap<u64, PathBuf> = BTreeMap::new();
     for entry in fs::read_dir(database)? {
         let entry = entry?;
         if let Some(number) = entry.file_name().to_str().and_then(|name| name.strip_suffix(".jnl")?.parse().ok()) {
             journals.insert(number, entry.path());
         }
     }
-    Ok(journals)
+    journals.into_values().map(read_journal).collect()
 }
 
 /// `checkpoints` has the last one of each keyspace in the later journals.
@@ -121,23 +154,23 @@ fn mark_flushed(database: &Path, batches: &mut [Batch], checkpoints: &mut BTreeM
     for batch in batches.iter_mut().rev() {
         batch.is_flushed = checkpoints.get(&batch.keyspace).is_some_and(|below| batch.seqno < *below);
         if let Some(Checkpoint { below, manifest }) = batch.checkpoint
-            && current_manifest(&database.join(format!("keyspaces/{}", batch.keyspace))) >= Some(manifest)
+            && current_manifest(&keyspace_dir(database, batch.keyspace)) >= Some(manifest)
         {
             checkpoints.entry(batch.keyspace).or_insert(below);
         }
     }
 }
 
-/// The batches of a journal, up to the first that is not intact.
-fn read_batches(journal: &Path) -> io::Result<Vec<Batch>> {
-    let mut file = BufReader::with_capacity(BUFFER_BYTES, File::open(journal)?);
+fn read_journal(path: PathBuf) -> io::Result<Journal> {
+    let mut file = BufReader::with_capacity(BUFFER_BYTES, File::open(&path)?);
     let mut buffer = Vec::new();
     let mut batches = Vec::new();
     loop {
+        let is_at_end = file.fill_buf()?.iter().all(|byte| *byte == 0);
         match read_batch(&mut file, &mut buffer) {
             Ok(Some(batch)) => batches.push(batch),
             Err(error) if error.kind() != ErrorKind::UnexpectedEof => return Err(error),
-            Ok(None) | Err(_) => return Ok(batches),
+            Ok(None) | Err(_) => return Ok(Journal { path, batches, is_torn: !is_at_end }),
         }
     }
 }
@@ -153,6 +186,7 @@ fn read_batch(file: &mut impl Read, buffer: &mut Vec<u8>) -> io::Result<Option<B
 
     let mut keyspace = None;
     let mut checkpoint = None;
+    let mut link = None;
     for _ in 0..items {
         let mut item = read_more(file, buffer, ITEM_BYTES)?;
         let tag = item.get_u8();
@@ -168,6 +202,8 @@ fn read_batch(file: &mut impl Read, buffer: &mut Vec<u8>) -> io::Result<Option<B
         let (key, value) = read_more(file, buffer, key_len + value_len)?.split_at(key_len);
         if key == CHECKPOINT_KEY {
             checkpoint = Checkpoint::decode(value);
+        } else if key == LINK_KEY {
+            link = Link::decode(value);
         }
     }
 
@@ -176,7 +212,14 @@ fn read_batch(file: &mut impl Read, buffer: &mut Vec<u8>) -> io::Result<Option<B
     if end.get_u8() != END_TAG || end.get_u64_le() != checksum || end != MAGIC {
         return Ok(None);
     }
-    Ok(keyspace.map(|keyspace| Batch { bytes: buffer.len() as u64, keyspace, seqno, checkpoint, is_flushed: false }))
+    Ok(keyspace.map(|keyspace| Batch {
+        bytes: buffer.len() as u64,
+        keyspace,
+        seqno,
+        checkpoint,
+        link,
+        is_flushed: false,
+    }))
 }
 
 /// Appends `len` bytes of the file to the buffer, and returns them.

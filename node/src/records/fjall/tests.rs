@@ -37,6 +37,40 @@ async fn a_dropped_store_releases_the_database() {
     }
 }
 
+#[tokio::test]
+async fn an_open_snapshot_keeps_its_records_but_no_later_memtables() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = FjallStore::open(&stores(), dir.path(), GroupId(1)).unwrap();
+    let remove = |n| store.write(&change(n).into_keys().map(|key| (key, None)).collect()).unwrap();
+    (0..50).for_each(|n| store.write(&change(n)).unwrap());
+    store.flush().unwrap();
+    (50..100).for_each(|n| store.write(&change(n)).unwrap());
+    remove(7);
+    let before = collect(&store, &[], usize::MAX).unwrap();
+
+    let snapshot = store.snapshot().unwrap();
+    (0..100).for_each(remove);
+    for round in 1..=20 {
+        (0..100).for_each(|n| store.write(&change(round * 100 + n)).unwrap());
+        assert_eq!(collect(&*snapshot, &[], usize::MAX).unwrap(), before);
+        let found = [6, 7, 60, 100].map(|n| snapshot.get(format!("key {n:08}").as_bytes()).unwrap().is_some());
+        assert_eq!(found, [true, false, true, false]);
+
+        store.flush().unwrap();
+        store.keyspace.major_compact().unwrap();
+    }
+    assert!(store.keyspace.tree.version_memtable_size_sum() < 500_000);
+}
+
+#[test]
+fn many_groups_share_the_memory_of_a_few() {
+    let dir = tempfile::tempdir().unwrap();
+    let stores = stores();
+    let open = |group| FjallStore::open(&stores, dir.path(), GroupId(group)).unwrap();
+    let groups: Vec<_> = (1..=8).map(open).collect();
+    assert_eq!([groups[3].memtable_bytes, groups[7].memtable_bytes], [MEMTABLE_BYTES, MEMTABLE_BYTES / 2]);
+}
+
 fn stores() -> FjallRecords {
     FjallRecords::new(1 << 20, 1 << 20)
 }
@@ -73,7 +107,7 @@ async fn a_start_replays_only_what_is_not_in_tables() {
     fs::write(dir.path().join("journal.trimmed"), "left by a crash").unwrap();
 
     assert_eq!(count(dir.path(), 1).await, Ok(103));
-    assert!(fs::metadata(dir.path().join("0.jnl")).unwrap().len() < 6000);
+    assert!(fs::metadata(dir.path().join("0.jnl")).unwrap().len() < 7000);
 
     stores().open(dir.path(), GroupId(1)).await.unwrap().write(&change(103)).unwrap();
     assert_eq!([count(dir.path(), 1).await, count(dir.path(), 2).await], [Ok(104), Ok(2)]);
@@ -99,6 +133,35 @@ async fn trimming_keeps_a_torn_or_corrupt_journal_as_fjall_would_find_it() {
         fs::write(&path, flipped).unwrap();
         assert!(matches!(count(dir.path(), 1).await, Err(OpenError::Corrupt(_))));
     }
+}
+
+#[tokio::test]
+async fn a_gap_in_the_journals_is_corrupt() {
+    let dir = tempfile::tempdir().unwrap();
+    write_with_checkpoint(dir.path());
+    let [first, second] = ["0.jnl", "1.jnl"].map(|name| dir.path().join(name));
+    fs::File::options().write(true).open(&first).unwrap().set_len(200_000).unwrap();
+    let intact = fs::read(&first).unwrap();
+    let batch = memchr::memmem::find(&intact, b"key 00000101").unwrap() - 34;
+    let is_corrupt = async || matches!(count(dir.path(), 1).await, Err(OpenError::Corrupt(_)));
+
+    for bit in [5, 6, 20, 63] {
+        let mut flipped = intact.clone();
+        flipped[batch + 5 + bit / 8] ^= 1 << (bit % 8);
+        fs::write(&first, flipped).unwrap();
+        assert!(is_corrupt().await, "bit {bit} of a sequence number");
+    }
+
+    fs::remove_file(&first).unwrap();
+    assert_eq!(count(dir.path(), 1).await, Ok(100), "the loss of all journals leaves no gap");
+
+    fs::write(&second, &intact[batch..]).unwrap();
+    for kept in [batch - 20, 0] {
+        fs::write(&first, &intact[..kept]).unwrap();
+        assert!(is_corrupt().await, "{kept} bytes of the older journal");
+    }
+    fs::write(&first, &intact[..batch]).unwrap();
+    assert_eq!(count(dir.path(), 1).await, Ok(103));
 }
 
 #[tokio::test]
