@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::format::{FIRST_RECORD, PAGE, SegmentHeader, SegmentInstance, head_len, record_len};
+use super::format::{Entry, FIRST_RECORD, PAGE, SegmentHeader, SegmentInstance, head_len, record_len};
 use super::lifecycle::{next_len, read_table};
 use super::store::{Inner, SegmentState, State};
 use super::{audit, segment};
@@ -131,19 +131,18 @@ async fn punch(inner: &Inner, header: &SegmentHeader) -> io::Result<u64> {
     let Some((trailer, entries)) = read_table(&*file, header).await? else {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the segment's table is corrupt"));
     };
-    let live = audit::live_of_table(inner, header, &entries).await.map_err(io::Error::other)?;
-    let live: BTreeSet<u64> = live.iter().map(|entry| entry.offset).collect();
 
     let mut bytes = 0;
-    for entry in entries.iter().filter(|entry| entry.put) {
+    for entry in dead_chunks(inner, header, entries).await? {
         // The header of a large chunk takes more than one page.
         let head = (head_len(entry.len) as u64).next_multiple_of(PAGE);
         let span = record_len(entry.len) - head;
-        if !live.contains(&entry.offset) && span > 0 {
+        if span > 0 {
             file.punch(entry.offset + head, span).await?;
             bytes += span;
         }
     }
+
     let unused = (trailer.table_at + trailer.table_bytes() as u64).next_multiple_of(PAGE);
     let span = (header.len - PAGE).saturating_sub(unused);
     if span > 0 {
@@ -151,4 +150,17 @@ async fn punch(inner: &Inner, header: &SegmentHeader) -> io::Result<u64> {
         bytes += span;
     }
     Ok(bytes)
+}
+
+/// The deleted and replaced chunks in a segment's table.
+async fn dead_chunks(inner: &Inner, header: &SegmentHeader, mut table: Vec<Entry>) -> io::Result<Vec<Entry>> {
+    table.retain(|entry| entry.put);
+    if inner.state.lock().usage.live(header.instance.segment) == table.len() as u64 {
+        return Ok(Vec::new());
+    }
+
+    let live = audit::live_of_table(inner, header, &table).await.map_err(io::Error::other)?;
+    let live: BTreeSet<u64> = live.iter().map(|entry| entry.offset).collect();
+    table.retain(|entry| !live.contains(&entry.offset));
+    Ok(table)
 }
