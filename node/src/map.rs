@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 pub use crate::deprecated::map::*;
@@ -19,6 +20,7 @@ pub struct SharedMap {
     index: Arc<Mutex<Arc<MapIndex>>>,
     moved: Arc<Mutex<BTreeMap<NodeId, Moved>>>,
     write_weights: Arc<Mutex<Arc<WriteWeights>>>,
+    recoveries: Arc<AtomicU64>,
 }
 
 /// An address change reported by the node itself. The map changes only by a commit, which needs a quorum whose members
@@ -65,6 +67,15 @@ impl SharedMap {
     pub(crate) fn other_weights(&self, have: Option<u64>) -> Option<pb::WriteWeights> {
         let weights = self.write_weights();
         (weights.digest() != have?).then(|| weights.as_ref().into())
+    }
+
+    /// Changes when a chunk server has started with damage, and may have lost chunks. 0 if none has.
+    pub(crate) fn recoveries(&self) -> u64 {
+        self.recoveries.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_recoveries(&self, recoveries: u64) {
+        self.recoveries.store(recoveries, Ordering::Relaxed);
     }
 
     /// Subscribes to map updates.

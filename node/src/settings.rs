@@ -261,7 +261,7 @@ settings! {
         /// How long a chunk must be missing on this node before it is repaired from another member, in seconds; until
         /// then it may still be in flight or being deleted. Default: 60. Backfill after an outage does not wait.
         missing_s: u64 = 60,
-        /// Flush latency from which the disk may count as slow, in milliseconds. It must also stay five times as slow as
+        /// I/O latency from which the disk may count as slow, in milliseconds. It must also stay five times as slow as
         /// the other nodes' disks without being busy. Default: 200. 0 turns the detection of degraded disks off.
         slow_disk_ms: u64 = 200,
     }

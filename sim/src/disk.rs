@@ -298,6 +298,7 @@ struct State {
     behaviour: Behaviour,
     /// Unlike a fault in `behaviour`, this never heals.
     is_slow: bool,
+    read_delay: Duration,
     hurt: DiskFaults,
 }
 
@@ -313,13 +314,25 @@ impl SimDisk {
     /// An empty disk.
     pub fn new(seed: u64, behaviour: Behaviour) -> SimDisk {
         let rng = SmallRng::seed_from_u64(seed);
-        let state = State { files: BTreeMap::new(), rng, behaviour, is_slow: false, hurt: DiskFaults::default() };
+        let state = State {
+            files: BTreeMap::new(),
+            rng,
+            behaviour,
+            is_slow: false,
+            read_delay: Duration::ZERO,
+            hurt: DiskFaults::default(),
+        };
         SimDisk(Arc::new(Mutex::new(state)))
     }
 
     /// Makes every flush 60 ms longer for good, including those of directories and record stores.
     pub fn stay_slow(&self) {
         locked(&self.0).is_slow = true;
+    }
+
+    /// Makes every read of an open file take this long.
+    pub(crate) fn delay_reads(&self, delay: Duration) {
+        locked(&self.0).read_delay = delay;
     }
 
     /// Waits for flushes whose time is negligible unless the disk stays slow.
@@ -599,7 +612,8 @@ impl DiskFile for SimFile {
     }
 
     async fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
-        let turn = self.disk.turn(AT_ONCE).await;
+        let delay = locked(&self.disk.0).read_delay;
+        let turn = self.disk.turn(delay..=delay).await;
         let mut file = locked(&self.file);
         if offset.checked_add(len as u64).is_none_or(|end| end > file.len) {
             return Err(io::ErrorKind::UnexpectedEof.into());

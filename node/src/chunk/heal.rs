@@ -5,7 +5,7 @@
 //! chunk stays deleted. The corrupt copy stays live until the good one is durable (`Store::replace`), and is kept as
 //! long as no member has a better one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,6 +18,7 @@ use weft_core::broken::{self, Variant};
 use weft_core::ids::{PgEpoch, PgId};
 use weft_core::refusal::Refusal;
 
+use super::disk_health;
 use super::fetch::{Fetched, fetch};
 use super::index::ChunkKey;
 use super::repair_queue::{Defect, RepairQueue};
@@ -31,6 +32,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The repair queue, and repair counters since startup.
 pub(crate) struct Healer {
     list: Mutex<RepairQueue>,
+    /// Queued chunks that cannot be read although the disk works.
+    unreadable: Mutex<BTreeSet<ChunkKey>>,
     began: Instant,
     work: Notify,
     pub(crate) damaged: AtomicU64,
@@ -44,6 +47,7 @@ impl Healer {
     pub(crate) fn new() -> Healer {
         Healer {
             list: Mutex::default(),
+            unreadable: Mutex::default(),
             began: Instant::now(),
             work: Notify::new(),
             damaged: AtomicU64::new(0),
@@ -64,14 +68,19 @@ impl Healer {
         }
     }
 
-    /// Queues a chunk for repair if the read error indicates corruption.
-    pub(crate) fn on_read_error(&self, key: ChunkKey, refusal: &Refusal) {
-        match refusal {
+    /// Queues a chunk for repair if the read error indicates corruption. Returns the error for the reader.
+    pub(crate) fn on_read_error(&self, key: ChunkKey, refusal: Refusal) -> Refusal {
+        match &refusal {
             Refusal::BadSum { .. } => self.report(key, Defect::Damaged),
+            // A backfill waits for a failing disk, but must go on past a bad sector or a truncated file.
+            Refusal::DiskFailed { why } if self.unreadable.lock().contains(&key) => {
+                return Refusal::BadSum { what: format!("chunk {}: {why}", key.chunk) };
+            }
             // The whole disk may be failing, or only this sector. A second read will tell.
             Refusal::DiskFailed { .. } => self.report(key, Defect::Suspected),
             _ => {}
         }
+        refusal
     }
 
     /// Checks a queued chunk again at once, since a put has brought an intact copy.
@@ -100,6 +109,11 @@ impl Healer {
     /// Chunks awaiting verification or repair.
     pub(crate) fn pending_repairs(&self) -> Vec<ChunkKey> {
         self.list.lock().keys()
+    }
+
+    fn done(&self, key: ChunkKey) {
+        self.list.lock().done(key);
+        self.unreadable.lock().remove(&key);
     }
 
     fn count(&self, key: ChunkKey, defect: Defect) {
@@ -172,10 +186,10 @@ async fn try_one(shared: &Shared, key: ChunkKey, defect: Defect) {
     match outcome.unwrap_or_else(|why| Outcome::Failed { no_intact_copy: false, why }) {
         Outcome::Healed => {
             healer.healed.fetch_add(1, Ordering::Relaxed);
-            healer.list.lock().done(key);
+            healer.done(key);
             tracing::info!(chunk = %key.chunk, space = %key.space, pg = %key.pg, "chunk repaired");
         }
-        Outcome::NotNeeded => healer.list.lock().done(key),
+        Outcome::NotNeeded => healer.done(key),
         Outcome::Failed { no_intact_copy, why } => {
             let should_report = healer.list.lock().failed(key, no_intact_copy, healer.now());
             if should_report {
@@ -204,6 +218,10 @@ async fn repair_corrupt(shared: &Shared, key: ChunkKey) -> Result<Outcome, Refus
     if is_unreadable && sums.is_some() {
         shared.disk_health.note_unreadable(place.segment);
     }
+    if is_unreadable && disk_health::is_working(&*shared.store.inner.disk).await {
+        shared.healer.unreadable.lock().insert(key);
+    }
+
     let Some(pg) = shared.map.pg(key.pg) else {
         let why = Refusal::Unknown { why: format!("{} is not in the cluster map", key.pg) };
         return Ok(Outcome::Failed { no_intact_copy: true, why });

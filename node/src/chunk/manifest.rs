@@ -40,7 +40,7 @@ const INTERVAL: Duration = Duration::from_secs(30);
 /// The same when segments come or go, or after `MANY_CHANGES`, which the index holds in memory.
 const SHORT_INTERVAL: Duration = Duration::from_secs(5);
 const MANY_CHANGES: u64 = 1 << 15;
-const MAX_REFUSED_COMMITS: u32 = 60;
+const MAX_REFUSED_CHANGES: u64 = 1 << 20;
 
 /// The headers and trailers of sealed segments, as read by a full recovery that has not finished.
 pub(super) type Survey = BTreeMap<u64, (SegmentHeader, Trailer)>;
@@ -85,7 +85,7 @@ pub(super) async fn commit_if_due(inner: &Inner) -> bool {
     let is_due = {
         let state = &mut *inner.state.lock();
         if state.manifest.is_kept {
-            state.manifest.is_due() || state.queues.needs_commit(lifecycle::is_short_of_space(inner, state))
+            state.manifest.is_due() || must_free(inner, state)
         } else if inner.index.takes_manifest(state.segments.len(), state.usage.chunks) {
             keep(state);
             true
@@ -94,6 +94,11 @@ pub(super) async fn commit_if_due(inner: &Inner) -> bool {
         }
     };
     is_due && commit(inner, &mut *inner.stamp.lock().await).await
+}
+
+/// Whether condemned segments cannot wait for the next regular commit.
+fn must_free(inner: &Inner, state: &State) -> bool {
+    state.queues.needs_commit(lifecycle::is_short_of_space(inner, state))
 }
 
 /// Starts to keep a manifest.
@@ -106,6 +111,7 @@ pub(super) fn keep(state: &mut State) {
 /// fails the store.
 pub(super) async fn commit(inner: &Inner, stamp: &mut u64) -> bool {
     let next = inner.rng.roll();
+    let changes = inner.state.lock().manifest.changes;
     let staged = {
         let _between_batches = inner.indexing.lock();
         let state = &mut *inner.state.lock();
@@ -120,13 +126,17 @@ pub(super) async fn commit(inner: &Inner, stamp: &mut u64) -> bool {
         Err(error) => Err(error.into()),
     };
 
-    // A full disk must still free segments. The last commit is disowned, so that a start reads them all.
     let is_full = matches!(&committed, Err(OpenError::Index(error)) if *error == IndexError::full());
-    if may_retry(&mut inner.state.lock(), is_full) {
+    if may_retry(&mut inner.state.lock(), is_full, changes) {
         tracing::warn!("cannot commit the chunk index, because its disk is full; will retry");
-        *stamp = inner.rng.roll();
         // The changes stay staged. Any page brings the next commit about.
         inner.state.lock().manifest.note(0);
+        if !must_free(inner, &inner.state.lock()) {
+            return false;
+        }
+
+        // A full disk must still free segments. The last commit is disowned, so that a start reads them all.
+        *stamp = inner.rng.roll();
         committed = Marker::Absent.write(&*inner.disk, &inner.settings.folder).await;
     }
 
@@ -141,10 +151,20 @@ pub(super) async fn commit(inner: &Inner, stamp: &mut u64) -> bool {
     committed.is_ok()
 }
 
-/// Counts the commits that find the index's disk full while chunks still arrive, whose entries pile up in memory.
-fn may_retry(state: &mut State, is_full: bool) -> bool {
-    state.refused_commits = if is_full { state.refused_commits + u32::from(!state.full) } else { 0 };
-    is_full && state.refused_commits <= MAX_REFUSED_COMMITS
+/// Describes an index whose own disk is full.
+pub(super) fn obstacle(inner: &Inner, state: &State) -> Option<String> {
+    let is_refused = state.refused_changes > 0 && !lifecycle::is_short_of_space(inner, state);
+    is_refused.then(|| IndexError::full().to_string())
+}
+
+/// Counts the changes that find the index's disk full while chunks still arrive, whose entries pile up in memory.
+fn may_retry(state: &mut State, is_full: bool, changes: u64) -> bool {
+    if !is_full {
+        state.refused_changes = 0;
+    } else if !state.full {
+        state.refused_changes += changes;
+    }
+    is_full && state.refused_changes <= MAX_REFUSED_CHANGES
 }
 
 /// The first half of a commit: fixes its contents.

@@ -5,6 +5,7 @@
 //! store serves requests only after that, so it never reports a stored chunk as absent.
 
 mod full;
+mod header;
 mod quick;
 mod replay;
 mod scan;
@@ -69,7 +70,8 @@ impl Recovery<'_> {
             tracing::warn!("chunk index is damaged, stale or of another store; reading all segments");
         }
 
-        if let (Some(index), Some(manifest)) = (&index, &mut manifest)
+        if let Some(index) = &index
+            && let Some(manifest) = &mut manifest
             && let Some(state) = manifest.state.take()
         {
             match quick::recover(self, index.clone(), state, manifest.stamp).await {

@@ -162,7 +162,7 @@ fn own_groups(shared: &Shared) -> BTreeSet<PgId> {
 
 async fn verify(shared: &Shared, key: ChunkKey, len: u32) {
     if let Err(refusal) = shared.store.verify(key).await {
-        shared.healer.on_read_error(key, &refusal);
+        shared.healer.on_read_error(key, refusal);
     }
     shared.reread.chunks.fetch_add(1, Ordering::Relaxed);
     shared.reread.bytes.fetch_add(len.into(), Ordering::Relaxed);

@@ -27,6 +27,7 @@ use super::heal::{self, Healer};
 use super::index::ChunkKey;
 use super::low_space::LowSpace;
 use super::orphans::{self, Agenda, Span};
+use super::recover::RecoveryReport;
 use super::scrub::{self, ScrubCounters};
 use super::service::{ChunkService, Counters};
 use super::store::{NewChunk, OpenError, Store, StoreSettings};
@@ -163,6 +164,7 @@ impl ChunkServer {
         };
         let store = Store::open(env.disk.clone(), &*env.indexes, env.dice.clone(), store).await?;
         let agenda = orphans::load(&*env.disk, &store).await;
+        let recovery = if store.recovery_report() == RecoveryReport::default() { 0 } else { env.dice.roll() };
         let shared = Arc::new(Shared {
             replica: identity.replica(),
             fence: Fence::new(map.clone(), identity.replica()),
@@ -177,7 +179,7 @@ impl ChunkServer {
             leaving: Mutex::default(),
             generations: OnceLock::new(),
             healer: Healer::new(),
-            disk_health: DiskHealth::new(Duration::from_millis(settings.slow_disk_ms)),
+            disk_health: DiskHealth::new(Duration::from_millis(settings.slow_disk_ms), recovery),
             agenda: Mutex::new(agenda),
             reread: ScrubCounters::default(),
             pace: RateLimiter::new(settings.catch_up_mib_s << 20),

@@ -90,7 +90,7 @@ impl ChunkService {
     /// Reads and verifies a whole chunk. Returns its data and checksums.
     pub(crate) async fn read_here(&self, key: ChunkKey, len: u32) -> Result<(Bytes, Vec<u32>), Refusal> {
         let shared = &self.0;
-        let reader = shared.store.reader(key).await.inspect_err(|refusal| shared.healer.on_read_error(key, refusal))?;
+        let reader = shared.store.reader(key).await.map_err(|refusal| shared.healer.on_read_error(key, refusal))?;
         if reader.chunk_len() != len {
             return Err(Refusal::Invalid {
                 why: format!("requested {len} bytes of a chunk of {} bytes", reader.chunk_len()),
@@ -98,7 +98,7 @@ impl ChunkService {
         }
         let _turn = shared.admission.read(len).await?;
         let began = Instant::now();
-        let blocks = reader.read(0, len).await.inspect_err(|refusal| shared.healer.on_read_error(key, refusal))?;
+        let blocks = reader.read(0, len).await.map_err(|refusal| shared.healer.on_read_error(key, refusal))?;
         shared.counters.gets.fetch_add(1, Ordering::Relaxed);
         shared.counters.get_bytes.fetch_add(len.into(), Ordering::Relaxed);
         shared.disk_health.note_read(blocks.data.len(), began.elapsed());
@@ -350,7 +350,7 @@ async fn get(shared: &Arc<Shared>, request: pb::GetRequest) -> Result<Pieces, Re
     let key = chunk_key(request.pg, request.space, &request.chunk)?;
     let reader = match shared.store.reader(key).await {
         Err(Refusal::NoChunk) => return Box::pin(located::get(shared, key, &request)).await,
-        reader => Arc::new(reader.inspect_err(|refusal| shared.healer.on_read_error(key, refusal))?),
+        reader => Arc::new(reader.map_err(|refusal| shared.healer.on_read_error(key, refusal))?),
     };
     let (start, end) = range(&request, reader.chunk_len())?;
     let turn = shared.admission.read((end - start).min(PIECE * (READ_AHEAD_PIECES as u32 + 1))).await?;
@@ -397,7 +397,7 @@ async fn piece(shared: Arc<Shared>, reader: Arc<ChunkReader>, at: u32, end: u32)
     let began = Instant::now();
     let blocks = reader.read(at, end.min(at.saturating_add(PIECE))).await;
     // Corruption found by a read is queued for repair immediately. The client retries on another member.
-    let blocks = blocks.inspect_err(|refusal| shared.healer.on_read_error(reader.key(), refusal))?;
+    let blocks = blocks.map_err(|refusal| shared.healer.on_read_error(reader.key(), refusal))?;
     shared.counters.get_bytes.fetch_add(blocks.data.len() as u64, Ordering::Relaxed);
     shared.disk_health.note_read(blocks.data.len(), began.elapsed());
     Ok(pb::GetPiece {
@@ -412,7 +412,7 @@ async fn piece(shared: Arc<Shared>, reader: Arc<ChunkReader>, at: u32, end: u32)
 async fn locate(shared: &Shared, request: pb::LocateRequest) -> Result<pb::LocateReply, Refusal> {
     envelope(&request.envelope)?;
     let key = chunk_key(request.pg, request.space, &request.chunk)?;
-    let reader = shared.store.reader(key).await.inspect_err(|refusal| shared.healer.on_read_error(key, refusal))?;
+    let reader = shared.store.reader(key).await.map_err(|refusal| shared.healer.on_read_error(key, refusal))?;
     let Some((file, at, sums)) = reader.outside() else {
         return Err(Refusal::NotServed { what: "short-circuit local reads".into() });
     };

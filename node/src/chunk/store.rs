@@ -4,9 +4,12 @@
 //! and indexed. An acknowledged chunk therefore survives a crash, is visible to `get` and `list`, and precedes
 //! everything acknowledged later in the same segment.
 
+mod append;
+mod files;
 mod reader;
+mod state;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,32 +17,29 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
 use weft_core::broken::{self, Variant};
 use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
 use weft_core::limits::{BLOCK, MAX_CHUNK};
 use weft_core::refusal::Refusal;
 
+use self::files::Files;
 pub use self::reader::{Blocks, ChunkReader};
+pub(crate) use self::state::{SegmentState, Spare, State};
 use super::completion::{self, CompletedWrite};
 use super::format::{
-    Body, Decoded, MAX_HEAD, MAX_TOMBSTONES, PAGE, Record, SegmentHeader, SegmentInstance, Target, Tombstone, head_len,
-    record_len,
+    Body, Decoded, MAX_HEAD, MAX_TOMBSTONES, PAGE, Record, SegmentInstance, Target, Tombstone, head_len, record_len,
 };
 use super::header_cache::{ChunkHeader, HeaderCache};
 use super::index::{ChunkIndex, ChunkIndexes, ChunkKey, ChunkLocation, IndexError};
-use super::manifest::{self, Uncommitted};
+use super::manifest;
 use super::marker::Marker;
-use super::queues::Queues;
 use super::recover::{Recovery, RecoveryReport};
 use super::segment::{self, UnsealedSegment};
 pub use super::usage::PgUsage;
-use super::usage::Usage;
 use super::{audit, lifecycle};
-use crate::disk::STALL_TIMEOUT;
-use crate::env::{Disk, DiskFile, OpenMode, Rng, Space, WriteDone};
+use crate::env::{Disk, DiskFile, OpenMode, Rng, Space};
 
 /// Configuration of a [`Store`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,7 +123,8 @@ pub struct StoreFacts {
     pub chunk_bytes: u64,
     /// The store accepts no or almost no more chunks, because the disk is full or has failed.
     pub full: bool,
-    /// The disk error, if any. After it no chunk is accepted until a restart, unless the disk only hangs.
+    /// The disk error, if any. After it no chunk is accepted until a restart, unless the disk only hangs or that of the
+    /// index is full.
     pub failed: Option<String>,
 }
 
@@ -165,130 +166,8 @@ pub(crate) struct Inner {
     pub(crate) recovery: RecoveryReport,
 }
 
-#[derive(Default)]
-pub(crate) struct State {
-    /// The segment that receives new records.
-    pub(crate) active: Option<UnsealedSegment>,
-    /// Segments that take no more records and wait for their pending writes, to be sealed.
-    pub(crate) retired: Vec<UnsealedSegment>,
-    /// Preallocated files, ready to be activated.
-    pub(crate) spares: VecDeque<Spare>,
-    /// All segments that hold records.
-    pub(crate) segments: BTreeMap<u64, SegmentState>,
-    /// Per-chunk locks of the puts and deletes in flight, with their waiters.
-    pub(crate) chunk_locks: BTreeMap<ChunkKey, Vec<oneshot::Sender<()>>>,
-    pub(crate) usage: Usage,
-    pub(crate) queues: Queues,
-    pub(crate) manifest: Uncommitted,
-    /// Commits in a row for which the index had no space.
-    pub(crate) refused_commits: u32,
-    /// Sealed segments that have failed a check since startup, and their number including those freed since.
-    pub(crate) damaged: BTreeSet<u64>,
-    pub(crate) found_damaged: u64,
-    /// Segments whose chunks are to be verified, and can be found only through the index.
-    pub(crate) unlisted: BTreeSet<u64>,
-    /// The index has failed, and the marker does not say so yet.
-    pub(crate) is_marker_due: bool,
-    pub(crate) next_number: u64,
-    pub(crate) next_sequence: u64,
-    pub(crate) space: Space,
-    /// A put waits for a segment.
-    pub(crate) wanting: bool,
-    /// No further segment can be allocated.
-    pub(crate) full: bool,
-    /// A delete waits for a segment while none can be allocated for chunks.
-    pub(crate) wanting_deletions: bool,
-    /// Not even a tombstone-only segment could be allocated. Retried shortly.
-    pub(crate) full_for_deletions: bool,
-    /// The disk has failed, and no further writes are accepted.
-    pub(crate) failed: Option<String>,
-    /// Since when writes have been queued without any of them completing.
-    pub(crate) awaiting_write: Option<Instant>,
-    /// Since when a record has waited for the `lifecycle` task to provide a segment.
-    pub(crate) awaiting_segment: Option<Instant>,
-}
-
-impl State {
-    /// Describes a disk that hangs, and so returns no error.
-    fn stall(&self) -> Option<String> {
-        let waited = self.awaiting_write.into_iter().chain(self.awaiting_segment).min()?.elapsed();
-        (waited >= STALL_TIMEOUT).then(|| format!("writes of chunks have made no progress for {} s", waited.as_secs()))
-    }
-}
-
-/// A preallocated segment file.
-pub(crate) struct Spare {
-    pub(crate) number: u64,
-    pub(crate) file: Arc<dyn DiskFile>,
-}
-
-/// In-memory state of a segment.
-pub(crate) struct SegmentState {
-    pub(crate) header: SegmentHeader,
-    pub(crate) sealed: bool,
-    /// The segment is obsolete, and queued to be freed.
-    pub(crate) condemned: bool,
-    /// Segments and generations that hold the targets of this segment's tombstones and replacements.
-    pub(crate) tombstone_targets: BTreeSet<(u64, u64)>,
-    /// The file has, or may have, holes.
-    pub(crate) punched: bool,
-    /// Dead bytes when holes were last punched.
-    pub(crate) punched_at: u64,
-    /// Total size of the holes.
-    pub(crate) punched_bytes: u64,
-}
-
-impl SegmentState {
-    pub(crate) fn new(header: SegmentHeader) -> SegmentState {
-        SegmentState {
-            header,
-            sealed: false,
-            condemned: false,
-            tombstone_targets: BTreeSet::new(),
-            punched: false,
-            punched_at: 0,
-            punched_bytes: 0,
-        }
-    }
-
-    /// A segment found at startup. A sealed one may have holes, so it is not reused as if it were fully allocated.
-    pub(crate) fn found(header: SegmentHeader, sealed: bool) -> SegmentState {
-        SegmentState { sealed, punched: sealed, ..SegmentState::new(header) }
-    }
-}
-
-/// LRU cache of open segment files.
-#[derive(Default)]
-pub(crate) struct Files {
-    open: BTreeMap<u64, (Arc<dyn DiskFile>, u64)>,
-    used: u64,
-}
-
-const MAX_OPEN_FILES: usize = 256;
 /// Read size when verifying a chunk in the background.
 const VERIFY_READ_BYTES: u32 = 1 << 20;
-
-impl Files {
-    fn get(&mut self, number: u64) -> Option<Arc<dyn DiskFile>> {
-        self.used += 1;
-        let (file, used) = self.open.get_mut(&number)?;
-        *used = self.used;
-        Some(file.clone())
-    }
-
-    pub(crate) fn insert(&mut self, number: u64, file: Arc<dyn DiskFile>) {
-        self.used += 1;
-        self.open.insert(number, (file, self.used));
-        if self.open.len() > MAX_OPEN_FILES {
-            let oldest = self.open.iter().min_by_key(|(_, (_, used))| *used).map(|(number, _)| *number);
-            oldest.map(|number| self.open.remove(&number));
-        }
-    }
-
-    pub(crate) fn remove(&mut self, number: u64) {
-        self.open.remove(&number);
-    }
-}
 
 impl Store {
     /// Opens the store in a directory of a disk. Returns once the index covers every chunk that was ever acknowledged.
@@ -517,6 +396,19 @@ impl Store {
         Ok(ChunkReader { inner: self.inner.clone(), key, head, file })
     }
 
+    /// Opens a chunk as a restarted node would. A cached header or descriptor outlives the loss of the original.
+    pub(crate) async fn uncached_reader(&self, key: ChunkKey) -> Result<ChunkReader, Refusal> {
+        self.inner.heads.remove(key);
+        let reader = self.reader(key).await?;
+
+        let path = segment::path(&self.inner.segments, reader.head.place.segment);
+        match self.inner.disk.open(&path, OpenMode::Read).await {
+            Ok(file) => Ok(ChunkReader { file, ..reader }),
+            Err(_) if !self.has(key)? => Err(Refusal::NoChunk),
+            Err(error) => Err(disk_failed("open a segment", &error)),
+        }
+    }
+
     /// Lists up to `limit` chunks of a placement group in key order, starting after `after`, with their lengths.
     ///
     /// # Errors
@@ -548,7 +440,7 @@ impl Store {
         let room = active.map_or(0, UnsealedSegment::room);
         let spare = state.spares.iter().any(|spare| for_chunks(spare.file.len()));
         let nearly = room < record_len(MAX_CHUNK).max(self.inner.settings.segment_bytes / 8);
-        let failed = state.failed.clone().or_else(|| state.stall());
+        let failed = state.failed.clone().or_else(|| state.stall()).or_else(|| manifest::obstacle(&self.inner, &state));
         StoreFacts {
             space: state.space,
             chunks: state.usage.chunks,
@@ -626,72 +518,12 @@ impl Store {
             tracing::warn!("cannot persist the chunk index: the disk does not answer");
         }
     }
-
-    /// Acquires the per-chunk lock that serialises puts and deletes.
-    async fn lock_chunk(&self, key: ChunkKey) -> ChunkLock {
-        loop {
-            let wait = {
-                let chunk_locks = &mut self.inner.state.lock().chunk_locks;
-                match chunk_locks.get_mut(&key) {
-                    Some(waiting) => {
-                        let (done, wait) = oneshot::channel();
-                        waiting.push(done);
-                        wait
-                    }
-                    None => {
-                        chunk_locks.insert(key, Vec::new());
-                        return ChunkLock { inner: self.inner.clone(), key: Some(key) };
-                    }
-                }
-            };
-            // Retry whether the holder completed or was cancelled.
-            let _ = wait.await;
-        }
-    }
-
-    /// Appends a record and waits until it is durable and indexed. Cancel-safe: there is no await between queueing the
-    /// write and handing the locks to the `completion` task, so a cancelled caller leaks no lock.
-    async fn append(&self, chunk_locks: Vec<ChunkLock>, record: Record, data: Option<Bytes>) -> Result<(), Refusal> {
-        let answer = loop {
-            let room = self.inner.room.notified();
-            tokio::pin!(room);
-            room.as_mut().enable();
-            match self.inner.reserve_space(&record)? {
-                Some(taken) => break self.inner.queue(chunk_locks, record, data, taken),
-                None => self.inner.work.notify_one(),
-            }
-            room.await;
-        };
-        let closed = || Refusal::Unknown { why: "the chunk store was shut down".into() };
-        answer.await.unwrap_or_else(|_| Err(closed()))
-    }
 }
 
 impl Drop for Store {
     fn drop(&mut self) {
         self.tasks.lock().iter().for_each(JoinHandle::abort);
     }
-}
-
-/// Exclusive lock on one chunk. Released on drop, or by the `completion` task after the hand-over.
-struct ChunkLock {
-    inner: Arc<Inner>,
-    key: Option<ChunkKey>,
-}
-
-impl Drop for ChunkLock {
-    fn drop(&mut self) {
-        if let Some(key) = self.key {
-            self.inner.state.lock().chunk_locks.remove(&key);
-        }
-    }
-}
-
-/// Space reserved for a record. Holds the state lock until the write is queued, so that writes are queued in offset
-/// order.
-struct Reservation<'a> {
-    state: parking_lot::MutexGuard<'a, State>,
-    offset: u64,
 }
 
 impl Inner {
@@ -733,114 +565,6 @@ impl Inner {
             Ok(()) => self.state.lock().is_marker_due = false,
             Err(error) => tracing::debug!(%error, "cannot mark the chunk index as failed; will retry"),
         }
-    }
-
-    /// Reserves space for a record. On `None` the caller must wait for `room` and retry.
-    fn reserve_space(&self, record: &Record) -> Result<Option<Reservation<'_>>, Refusal> {
-        let len = record.len();
-        let entries = record.entries();
-        let is_put = matches!(record.body, Body::Put { .. });
-        let for_deletions = self.settings.for_deletions();
-        // Tombstone-only segments take no puts.
-        let takes = |segment: u64| !is_put || segment > for_deletions;
-        let mut guard = self.state.lock();
-        if self.closed.load(Ordering::Acquire) {
-            return Err(Refusal::NotServed { what: "chunks: the store is shutting down".into() });
-        }
-        let state = &mut *guard;
-        if let Some(why) = &state.failed {
-            return Err(Refusal::DiskFailed { why: why.clone() });
-        }
-        let fits = |active: &UnsealedSegment| takes(active.header.len) && active.fits(len, entries);
-        if !state.active.as_ref().is_some_and(fits) {
-            let fits = |spare: &Spare| {
-                let room = spare.file.len();
-                takes(room) && len <= segment::largest_record(room, entries)
-            };
-            let Some(at) = state.spares.iter().position(fits) else {
-                let largest = segment::largest_record(self.settings.segment_bytes, entries);
-                if len > largest {
-                    return Err(Refusal::TooLarge { what: "chunk record".into(), size: len, limit: largest });
-                }
-                if state.full && !is_put && !state.full_for_deletions {
-                    state.wanting_deletions = true;
-                    return Ok(None);
-                }
-                if state.full {
-                    return Err(Refusal::NoSpace { why: "the chunk server's disk is full".into() });
-                }
-                state.wanting = true;
-                state.awaiting_segment.get_or_insert_with(Instant::now);
-                return Ok(None);
-            };
-            if let Some(spare) = state.spares.remove(at) {
-                self.activate(state, spare);
-            }
-        }
-        let Some(active) = state.active.as_mut() else { return Ok(None) };
-        let used_before = active.at;
-        let offset = active.take(len, entries);
-        state.awaiting_write.get_or_insert_with(Instant::now);
-        // Preallocate the next segment when this one is a quarter full.
-        let quarter = active.header.len / 4;
-        if used_before < quarter && active.at >= quarter {
-            self.work.notify_one();
-        }
-        Ok(Some(Reservation { state: guard, offset }))
-    }
-
-    /// Makes a spare the active segment. Its header is queued before any record, so a durable record implies a durable
-    /// header.
-    fn activate(&self, state: &mut State, spare: Spare) {
-        let generation = loop {
-            match self.rng.roll() {
-                0 => {}
-                generation => break generation,
-            }
-        };
-        let instance = SegmentInstance { segment: spare.number, generation };
-        let len = spare.file.len() / PAGE * PAGE;
-        let header = SegmentHeader { instance, sequence: state.next_sequence, len };
-        state.next_sequence += 1;
-        spare.file.write(0, vec![header.encode()], Box::new(|_| {}));
-        self.files.lock().insert(spare.number, spare.file.clone());
-        state.segments.insert(spare.number, SegmentState::new(header));
-        state.touch(spare.number);
-        state.manifest.is_urgent = true;
-        if let Some(full) = state.active.replace(UnsealedSegment::new(header, spare.file)) {
-            state.retired.push(full);
-        }
-        self.work.notify_one();
-    }
-
-    fn queue(
-        &self,
-        mut chunk_locks: Vec<ChunkLock>,
-        record: Record,
-        data: Option<Bytes>,
-        taken: Reservation<'_>,
-    ) -> oneshot::Receiver<Result<(), Refusal>> {
-        const ZEROES: &[u8] = &[0; PAGE as usize];
-        let (answer, wait) = oneshot::channel();
-        let Some(active) = taken.state.active.as_ref() else { return wait };
-        let instance = active.header.instance;
-        let offset = taken.offset;
-        let head = record.encode(instance, offset);
-        let filled = head.len() + data.as_ref().map_or(0, Bytes::len);
-        let padding = filled.next_multiple_of(PAGE as usize) - filled;
-        let parts = [Some(head), data, (padding > 0).then(|| Bytes::from_static(&ZEROES[..padding]))];
-        let completed = self.completed.clone();
-        chunk_locks.iter_mut().for_each(|flight| flight.key = None);
-        let parts = parts.into_iter().flatten().collect();
-        let done: WriteDone = Box::new(move |result| {
-            // The receiver is gone after shutdown.
-            let _ = completed.send(CompletedWrite { instance, offset, record, result, answer });
-        });
-        match broken::is(Variant::ChunkUnflushed) {
-            false => active.file.write_durable(offset, parts, done),
-            true => active.file.write(offset, parts, done),
-        }
-        wait
     }
 
     /// Opens a segment file, or returns it from the cache.

@@ -136,9 +136,10 @@ impl TestCluster {
             let addr = accept.local_addr().unwrap();
             let service = weft_proto::get::ZeroCopy::new(server.service());
             let meta = MetaServer::new(names.clone());
+            let fsck = crate::fsck::FsckService::new(server.shared.replica, None, Some(server.clone())).server();
             let serving = tokio::spawn(async move {
-                let both = link::server().add_service(service).add_service(meta);
-                both.serve_with_incoming(link::incoming(accept)).await.unwrap();
+                let all = link::server().add_service(service).add_service(meta).add_service(fsck);
+                all.serve_with_incoming(link::incoming(accept)).await.unwrap();
             });
             let channel = link::channel(net, &addr).unwrap();
             let client = ChunkClient::new(channel.clone())

@@ -36,7 +36,7 @@ async fn one(store: &Store, key: ChunkKey, len: u32) -> pb::Verified {
 
 /// Returns the stored length of a chunk. If that equals `len`, also verifies all its data.
 async fn reread(store: &Store, key: ChunkKey, len: u32) -> Result<u32, Refusal> {
-    let reader = store.reader(key).await?;
+    let reader = store.uncached_reader(key).await?;
     if reader.chunk_len() == len {
         for at in (0..len).step_by(PIECE as usize) {
             reader.read_stored(at, len.min(at.saturating_add(PIECE))).await?;

@@ -2,8 +2,9 @@
 //! so none of them knows of a chunk that all lack.
 //!
 //! A group's leader walks each space's references slowly, and compares them with the listings: after its election, at
-//! the scrub's interval, and when a placement group goes on without its serving members. A walk stays at a page with a
-//! lost chunk until that is stored again or freed. A standby has a check of its own, which also repairs.
+//! the scrub's interval, when a chunk server has started with damage, and when a placement group goes on without its
+//! serving members. A walk stays at a page with a lost chunk until that is stored again or freed. A standby has a check
+//! of its own, which also repairs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -64,10 +65,13 @@ impl Finder {
     /// Runs for ever.
     pub(crate) async fn run(self) {
         let mut map = self.map.get();
+        let mut recoveries = 0;
         loop {
             let before = std::mem::replace(&mut map, self.map.get());
             let is_cut = |old: &Pg| map.pg(old.id).is_some_and(|new| !keeps_a_member(old, new));
-            let restarts = before.version != map.version && before.pgs.iter().any(is_cut);
+            let has_recovered =
+                std::mem::replace(&mut recoveries, self.map.recoveries()) != recoveries && recoveries != 0;
+            let restarts = has_recovered || (before.version != map.version && before.pgs.iter().any(is_cut));
 
             let mut is_idle = true;
             for group in self.groups.at_work() {

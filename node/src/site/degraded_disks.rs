@@ -2,8 +2,8 @@
 //! chooses the disks to evict. The planner treats an evicted disk as failed: it gets no new chunks, stays readable, and
 //! is replaced after `repair_after_s`.
 //!
-//! A disk that still works is evicted only while that costs no redundancy, and returns as soon as it would. A hung disk
-//! stores nothing anyway, so it is evicted whenever writes can go on without it, like a node that is down.
+//! A disk is evicted only if writes can go on without it. One that still works also returns as soon as one of its groups
+//! loses another member; writers then prefer the groups without it.
 //!
 //! The nodes keep the verdicts and the map shows the evictions, so a new leader decides alike.
 
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::ids::NodeId;
 use weft_core::site::plan::{Liveness, Presence};
-use weft_core::site::{ClusterMap, Labels, MemberState, Node, NodeStatus, Pg, min_write_copies};
+use weft_core::site::{ClusterMap, MemberState, Node, NodeStatus, Pg, min_write_copies};
 use weft_proto::pb;
 
 /// How long a report counts in comparisons.
@@ -41,10 +41,24 @@ impl DegradedDisks {
         let peers = reports.iter().filter(|(id, (at, _))| **id != node && now - *at < REPORT_LIFETIME);
         let peers: Vec<&pb::DiskReport> = peers.map(|(_, (_, report))| report).collect();
 
+        reply.recoveries = reports.values().map(|(_, report)| report.recovery).fold(0, u64::wrapping_add);
         reply.probe_disk = peers.iter().any(|report| report.suspected);
         if reports.get(&node).is_some_and(|(_, report)| report.suspected) {
             reply.peer_flush_us = median_flush_us(&peers).unwrap_or(0);
         }
+    }
+
+    /// The input of the write weights, in which degraded disks have almost no space.
+    pub(super) fn for_writers(&self, liveness: &Liveness) -> Liveness {
+        let mut liveness = liveness.clone();
+        for (node, (_, disk)) in &*self.0.lock() {
+            if disk.degraded_ms > 0
+                && let Some(Presence::Alive(report)) = liveness.nodes.get_mut(node)
+            {
+                report.free_bytes = 1;
+            }
+        }
+        liveness
     }
 
     /// Marks the disks to evict as failed in the planner's input.
@@ -90,11 +104,8 @@ fn choose(map: &ClusterMap, mut degraded: Vec<(&Node, &pb::DiskReport)>) -> BTre
         evicted.insert(node.id);
 
         let rest = Remainder { map, evicted: &evicted };
-        let may_go = match report.hung {
-            true => rest.takes_writes(min_write_copies),
-            false => (is_out(node) || out < limit) && rest.takes_writes(usize::from) && rest.can_replace(node),
-        };
-        if !may_go {
+        let may_go = report.hung || ((is_out(node) || out < limit) && rest.has_all_but(node));
+        if !(may_go && rest.takes_writes()) {
             evicted.remove(&node.id);
         }
     }
@@ -117,39 +128,26 @@ impl Remainder<'_> {
         serving.filter_map(|member| self.map.node_of(member.replica)).filter(|node| self.works(node)).count()
     }
 
-    /// Whether each replication factor has a group that stores this many copies. Writers prefer complete groups.
-    fn takes_writes(&self, copies: fn(u8) -> usize) -> bool {
+    /// Whether each replication factor has a group that can acknowledge a write.
+    fn takes_writes(&self) -> bool {
         let factors: BTreeSet<u8> = self.map.pgs.iter().map(|pg| pg.factor).collect();
         let has_group =
-            |factor| self.map.pgs.iter().any(|pg| pg.factor == factor && self.serving(pg) >= copies(factor));
+            |factor| self.map.pgs.iter().any(|pg| pg.factor == factor && self.serving(pg) >= min_write_copies(factor));
         factors.into_iter().all(has_group)
     }
 
-    /// Whether the node's groups lack no other member, and can span as many failure domains without it.
-    fn can_replace(&self, node: &Node) -> bool {
-        let spare: Vec<&Node> = self.map.nodes.iter().filter(|other| self.works(other) && !other.draining).collect();
-        let available = domains(&spare);
-
+    /// Whether the node's groups lack no other member.
+    fn has_all_but(&self, node: &Node) -> bool {
         let mut own = self.map.pgs.iter().filter(|pg| pg.members.iter().any(|member| member.replica == node.replica()));
-        own.all(|pg| {
-            let copies = usize::from(pg.factor);
-            let members: Vec<&Node> = pg.members.iter().filter_map(|member| self.map.node_of(member.replica)).collect();
-            let keeps_spread = domains(&members).into_iter().zip(available).all(|(now, left)| left >= now.min(copies));
-            keeps_spread && self.serving(pg) + 1 >= copies
-        })
+        own.all(|pg| self.serving(pg) + 1 >= usize::from(pg.factor))
     }
-}
-
-/// The number of nodes, hosts, racks and zones.
-fn domains(nodes: &[&Node]) -> [usize; 4] {
-    let count = |of: fn(&Labels) -> &str| nodes.iter().map(|node| of(&node.labels)).collect::<BTreeSet<_>>().len();
-    [nodes.len(), count(|labels| &labels.host), count(|labels| &labels.rack), count(|labels| &labels.zone)]
 }
 
 #[cfg(test)]
 mod tests {
     use weft_core::ids::{PgEpoch, PgId};
-    use weft_core::site::PgMember;
+    use weft_core::site::plan::{PgSizes, Report, WriteWeights};
+    use weft_core::site::{Labels, PgMember};
 
     use super::*;
 
@@ -175,10 +173,9 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_disk_is_evicted_only_while_that_costs_no_redundancy() {
+    fn a_slow_disk_is_evicted_while_its_groups_lack_no_other_member() {
         assert_eq!(evicted(&ring("abcd"), &[0], false), [0]);
-        assert_eq!(evicted(&ring("abc"), &[0], false), NONE, "there is no spare node");
-        assert_eq!(evicted(&ring("abcc"), &[0], false), NONE, "there is no spare host");
+        assert_eq!(evicted(&ring("abc"), &[0, 1], false), [0], "two copies are enough for a write");
 
         let mut map = ring("abcdefgh");
         map.nodes[0].status = NodeStatus::Failed;
@@ -199,6 +196,19 @@ mod tests {
     #[test]
     fn a_hung_disk_is_evicted_if_writes_can_go_on() {
         assert_eq!(evicted(&ring("abc"), &[0, 1], true), [0]);
+    }
+
+    #[test]
+    fn writers_avoid_a_degraded_disk_that_stays() {
+        let map = ring("abcdefgh");
+        let report = || Report { total_bytes: 1 << 40, free_bytes: 1 << 39, ..Report::default() };
+        let nodes = map.nodes.iter().map(|node| (node.id, Presence::Alive(report()))).collect();
+        let disks = DegradedDisks::default();
+        disks.note(NodeId(2), Some(pb::DiskReport { degraded_ms: 1, ..Default::default() }), Instant::now());
+
+        let liveness = disks.for_writers(&Liveness { nodes, repair_after_ms: 0 });
+        let weights: Vec<_> = WriteWeights::plan(&map, &liveness, &PgSizes::default()).iter().collect();
+        assert_eq!(weights, [0, 1, 2].map(|pg| (PgId(pg), 1)));
     }
 
     #[test]

@@ -118,7 +118,9 @@ impl NodeState {
 
     fn findings(&self) -> Option<pb::NodeFindings> {
         let mut found = findings::gather(self.groups.as_deref(), self.generations.get()?, &self.map.get());
-        if let (Some(groups), Some(limit @ 1..)) = (&self.groups, self.volume_warn_files.get().copied()) {
+        if let Some(groups) = &self.groups
+            && let Some(limit @ 1..) = self.volume_warn_files.get().copied()
+        {
             found.large_volumes = findings::large_volumes(groups, &self.map.get(), limit);
         }
 
@@ -563,6 +565,7 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
         super::new_groups::initialise(groups, &reply.new_groups);
         groups.write_gate().on_heartbeat(&reply, sent);
     }
+    node_state.map.set_recoveries(reply.recoveries);
     if let Some(weights) = reply.weights {
         node_state.map.set_write_weights(weights.into());
     }

@@ -70,7 +70,7 @@ impl ClusterLeader {
 
         // A new leader passes on its predecessor's weights until it knows about every node.
         if !observed.skips_byte_search && liveness.nodes.values().all(|presence| *presence != Presence::Unsure) {
-            self.map.set_write_weights(WriteWeights::plan(map, liveness, sizes));
+            self.map.set_write_weights(WriteWeights::plan(map, &self.degraded_disks.for_writers(liveness), sizes));
         }
         plan::plan_observed(level, map, liveness, observed)
     }

@@ -18,11 +18,13 @@ use crate::site::{self, Site};
 use crate::world;
 
 const SLOW_FLUSH: Duration = Duration::from_millis(1500);
+const SLOW_READ: Duration = Duration::from_millis(400);
 const FILES: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Slow,
+    SlowReads,
     Hung,
     Failing,
 }
@@ -42,29 +44,26 @@ pub(super) async fn degrade_and_recover(operator: &mut Operator) -> Result<(), V
     let node = state.map.nodes.iter().find(|node| site::node_at(&node.addr) == Some(at));
     let node = node.ok_or_else(|| unavailable(format!("{} has not joined", site::host(at))))?.id;
     let has_spare = machines.states.len() > 3;
-    let fault = [Fault::Slow, Fault::Slow, Fault::Hung, Fault::Failing][operator.rng.random_range(0..4)];
+    let fault = [Fault::Slow, Fault::SlowReads, Fault::Hung, Fault::Failing][operator.rng.random_range(0..4)];
 
     tracing::info!(%node, ?fault, has_spare, "drill: bad disk");
     let good = Behaviour::default();
-    machines.states[at].disk.behave(match fault {
-        Fault::Slow => Behaviour { flush_min: SLOW_FLUSH, flush_max: SLOW_FLUSH, ..good },
-        Fault::Hung => Behaviour { frozen: true, ..good },
-        Fault::Failing => Behaviour { fails: true, ..good },
-    });
+    let disk = &machines.states[at].disk;
+    match fault {
+        Fault::Slow => disk.behave(Behaviour { flush_min: SLOW_FLUSH, flush_max: SLOW_FLUSH, ..good }),
+        Fault::SlowReads => disk.delay_reads(SLOW_READ),
+        Fault::Hung => disk.behave(Behaviour { frozen: true, ..good }),
+        Fault::Failing => disk.behave(Behaviour { fails: true, ..good }),
+    }
     operator.faults.slow_disks += 1;
     write(operator, "before").await?;
     operator.wait_for(|state| (!is_reported(state)).then(|| format!("the {fault:?} disk is not reported"))).await?;
 
-    if has_spare || fault != Fault::Slow {
-        wait_for_eviction(operator, node, has_spare).await?;
-    } else {
-        write(operator, "kept").await?;
-        let is_kept = |state: &ClusterState| state.map.pgs.iter().all(is_whole);
-        operator.wait_for(|state| (!is_kept(state)).then(|| "a slow disk has cost a replica".into())).await?;
-    }
+    wait_for_eviction(operator, node, has_spare).await?;
     operator.check_files().await?;
 
-    machines.states[at].disk.behave(good);
+    disk.behave(good);
+    disk.delay_reads(Duration::ZERO);
     if fault == Fault::Failing {
         machines.stop(&[at], &mut operator.rng).await;
         machines.start(&[at]).await;

@@ -20,7 +20,7 @@ use weft_core::checksum::block_sums;
 use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
 use weft_core::refusal::Refusal;
 use weft_node::chunk::RecoveryReport;
-use weft_node::chunk::index::ChunkKey;
+use weft_node::chunk::index::{ChunkKey, IndexError};
 use weft_node::chunk::store::{NewChunk, Store, StoreSettings};
 use weft_node::env::{Disk, OpenMode, write_durable};
 
@@ -65,6 +65,10 @@ pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Violation> {
     };
     let mut sim = Simulation { rng: SmallRng::seed_from_u64(seed ^ 0xc5), tally, now: machine(), backup: machine() };
 
+    if seed.is_multiple_of(4) {
+        in_process(sim.fill_the_index_disk())?;
+        sim.while_down();
+    }
     for _ in 0..STARTS {
         in_process(sim.work())?;
         sim.while_down();
@@ -106,7 +110,9 @@ impl Simulation<'_> {
                 sleep(Duration::from_millis(self.rng.random_range(0..12_000))).await;
             }
         }
-        if let Some(why) = store.facts().failed {
+        if let Some(why) = store.facts().failed
+            && why != IndexError::full().to_string()
+        {
             return Err(unexpected(why));
         }
 
@@ -118,6 +124,36 @@ impl Simulation<'_> {
         if self.rng.random_ratio(1, 3) {
             // This may end at any step of the last commit.
             let _ = timeout(patience, store.shutdown()).await;
+        }
+        Ok(())
+    }
+
+    /// A new store reports that, starts all the same, and recovers by itself.
+    async fn fill_the_index_disk(&mut self) -> Result<(), Violation> {
+        const NEXT_COMMIT: Duration = Duration::from_secs(40);
+        let store = self.open().await?;
+        for counter in 0..CHUNKS {
+            store.put(chunk(counter)).await.map_err(unexpected)?;
+            self.now.model.insert(counter, true);
+        }
+        sleep(NEXT_COMMIT).await;
+
+        self.now.indexes.set_full(true);
+        store.delete(key(0)).await.map_err(unexpected)?;
+        self.now.model.insert(0, false);
+        store.shutdown().await;
+        drop(store);
+        // As after a segment was freed without a commit. That may have happened already.
+        let _ = self.now.disk.remove(Path::new("chunks/index-untrusted")).await;
+
+        let store = self.open().await?;
+        self.check(&store).await?;
+        for is_full in [true, false] {
+            self.now.indexes.set_full(is_full);
+            sleep(NEXT_COMMIT).await;
+            if store.facts().failed.is_some() != is_full {
+                return Err(unexpected(format!("index disk full: {is_full}; {:?}", store.facts())));
+            }
         }
         Ok(())
     }
@@ -215,7 +251,8 @@ impl Simulation<'_> {
         let names = self.segments().await?;
         let disk = self.now.disk.clone();
         let mut any = || Path::new("chunks/segments").join(&names[self.rng.random_range(0..names.len())]);
-        let (victim, other) = (any(), any());
+        let victim = any();
+        let other = any();
         let (source, len) = [(&victim, 0), (&victim, SEGMENT / 3), (&other, SEGMENT)][self.rng.random_range(0..3)];
         let damage = async {
             let file = disk.open(source, OpenMode::Read).await?;

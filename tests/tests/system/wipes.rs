@@ -49,3 +49,24 @@ fn an_accepted_loss_of_chunks_stays_in_the_status_until_their_files_are_gone() {
     shell.run("weft rm -r /single/d");
     cluster.wait_healthy();
 }
+
+#[test]
+#[ignore = "system tier: waits for a background check"]
+fn chunks_that_a_start_has_lost_are_reported() {
+    let mut cluster = Cluster::start(3);
+    let shell = cluster.shell();
+    shell.run("weft volume create single --replication 1; weft cluster wait");
+
+    // The walk that follows an election could find the first loss, but not the second.
+    for _ in 0..2 {
+        shell.run("weft mkdir /single/d; for n in $(seq 40); do seq 20000 | weft put - /single/d/$n; done");
+        let node = &mut cluster.nodes[2];
+        node.stop();
+        std::fs::remove_dir_all(node.directory.join("data/chunks/segments")).unwrap();
+        node.start();
+        wait_for("the loss of the chunks", || has_problem(&cluster, "chunks_lost"));
+
+        shell.run("weft rm -r /single/d");
+        cluster.wait_healthy();
+    }
+}

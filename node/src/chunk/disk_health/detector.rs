@@ -13,7 +13,7 @@ const SAMPLES: usize = 5;
 /// An outlier takes this many times as long as the median of its peers.
 const OUTLIER_FACTOR: u32 = 5;
 const SLOW_PATIENCE: Duration = Duration::from_secs(30);
-/// A disk hangs if a flush takes this long.
+/// A disk hangs if a probe takes this long.
 const HUNG_FROM: Duration = Duration::from_secs(4);
 /// Longer than the pause between probes, since a process that was suspended has one long probe too.
 const HUNG_PATIENCE: Duration = Duration::from_secs(2);
@@ -51,9 +51,9 @@ impl Symptom {
     fn describe(self) -> String {
         match self {
             Symptom::Slow { own, peers } => {
-                format!("a flush takes {} ms, and {} ms on other nodes", own.as_millis(), peers.as_millis())
+                format!("a flush or read takes {} ms, and {} ms on other nodes", own.as_millis(), peers.as_millis())
             }
-            Symptom::Hung => format!("a flush takes more than {} s", HUNG_FROM.as_secs()),
+            Symptom::Hung => format!("a flush or read takes more than {} s", HUNG_FROM.as_secs()),
             Symptom::Unreadable => format!("at least {MAX_UNREADABLE} segments had read errors within a day"),
         }
     }

@@ -1,8 +1,9 @@
 //! Detects a degraded disk: one that still accepts writes, but hangs, stays slow, or cannot read many chunks.
 //!
-//! While chunks are written, a probe flushes one page every second. It is the same on every node, so the latencies are
-//! comparable, and it goes on when a degraded disk receives no more chunks. `detector` judges the results against the
-//! other nodes', which arrive in heartbeat replies. The leader decides what follows (`site/degraded_disks.rs`).
+//! While chunks are written, a probe flushes one page and reads another every second. It is the same on every node, so
+//! the latencies are comparable, and it goes on when a degraded disk receives no more chunks. `detector` judges the
+//! results against the other nodes', which arrive in heartbeat replies. The leader decides what follows
+//! (`site/degraded_disks.rs`).
 
 mod detector;
 
@@ -18,7 +19,11 @@ use tokio::time::Instant;
 use weft_proto::pb;
 
 use self::detector::{Detector, Sample};
+use super::format::PAGE;
+use super::segment;
 use super::server::Shared;
+use super::store::Inner;
+use crate::disk::is_full;
 use crate::env::{self, Disk, DiskFile, OpenMode};
 
 const PROBE_FILE: &str = "chunks/probe";
@@ -35,15 +40,18 @@ pub(crate) struct DiskHealth {
     is_probe_wanted: AtomicBool,
     /// The time that a modest hard disk would have needed for the I/O since the last probe.
     work_us: AtomicU64,
+    /// Identifies a start that has found damage; otherwise 0.
+    recovery: u64,
 }
 
 impl DiskHealth {
     /// Flushes that take less than `slow_from` never count as slow. Zero turns the detection off.
-    pub(super) fn new(slow_from: Duration) -> DiskHealth {
+    pub(super) fn new(slow_from: Duration, recovery: u64) -> DiskHealth {
         DiskHealth {
             detector: Mutex::new(Detector::new(slow_from)),
             is_probe_wanted: AtomicBool::new(false),
             work_us: AtomicU64::new(0),
+            recovery,
         }
     }
 
@@ -69,7 +77,7 @@ impl DiskHealth {
     }
 
     pub(crate) fn report(&self) -> pb::DiskReport {
-        self.detector.lock().report(Instant::now())
+        pb::DiskReport { recovery: self.recovery, ..self.detector.lock().report(Instant::now()) }
     }
 
     pub(crate) fn on_heartbeat(&self, reply: &pb::HeartbeatReply) {
@@ -102,10 +110,19 @@ pub(super) async fn run(shared: Arc<Shared>, disk: Arc<dyn Disk>) {
 
         // The store reports a full disk and failed writes. Here they only leave the latency unknown.
         let probed = probe(&*disk, &mut file).await.inspect_err(|error| tracing::debug!(%error, "disk probe failed"));
+        let flushed = Instant::now();
+        read_any_page(&shared.store.inner).await;
+
+        let latency = (flushed - began).max(flushed.elapsed());
         let work = Duration::from_micros(health.work_us.load(Ordering::Relaxed));
-        let sample = Sample::new(began.elapsed(), work.div_duration_f64(window.elapsed()));
+        let sample = Sample::new(latency, work.div_duration_f64(window.elapsed()));
         health.detector.lock().end_probe(probed.is_ok().then_some(sample));
     }
+}
+
+/// Whether the disk as a whole works, so that a read error concerns only a part of it.
+pub(super) async fn is_working(disk: &dyn Disk) -> bool {
+    probe(disk, &mut None).await.err().is_none_or(|error| is_full(error.kind()))
 }
 
 /// A file whose flush has failed takes no more writes, so `open` keeps it only after a success.
@@ -117,4 +134,21 @@ async fn probe(disk: &dyn Disk, open: &mut Option<Arc<dyn DiskFile>>) -> io::Res
     env::write_durable(&*file, 0, vec![Bytes::from_static(PROBE_PAGE)]).await?;
     *open = Some(file);
     Ok(())
+}
+
+/// Reads a random page, which on a large disk is seldom cached. The scrub reports errors; the segment may also be gone.
+async fn read_any_page(inner: &Inner) {
+    let header = {
+        let segments = &inner.state.lock().segments;
+        let Some((last, _)) = segments.last_key_value() else { return };
+        segments.range(inner.rng.roll() % (last + 1)..).next().map(|(_, known)| known.header)
+    };
+
+    if let Some(header) = header
+        && let Ok(file) =
+            inner.disk.open(&segment::path(&inner.segments, header.instance.segment), OpenMode::Read).await
+    {
+        let offset = inner.rng.roll() % header.len.max(1) / PAGE * PAGE;
+        let _ = file.read(offset, PAGE as usize).await;
+    }
 }

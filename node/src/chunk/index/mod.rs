@@ -61,7 +61,7 @@ pub struct IndexError(pub String);
 impl IndexError {
     /// The index's disk has no space for a commit. The index is intact, and `persist` can be repeated.
     pub fn full() -> IndexError {
-        IndexError("its disk is full".into())
+        IndexError("its disk is full; free some space there, or set `chunks.index_dir` to another disk".into())
     }
 }
 

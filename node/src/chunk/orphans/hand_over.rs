@@ -1,10 +1,10 @@
 //! Frees the space of placement groups that have moved to other servers.
 //!
 //! A chunk of a placement group that this server has left is deleted once all members are serving, according to a map
-//! backed by a valid lease, and only after a delay that lets earlier puts drain. Every member must also have it. If
-//! some lack it and it is not garbage, it is pushed to them first, because a member may serve without a chunk that it
-//! could not fetch (`catchup.rs`). Backfill of the group is suspended during the deletion, so that a server that
-//! rejoins does not count these chunks as present.
+//! backed by a valid lease, and only after a delay that lets earlier puts drain. Every member must also list it, and one
+//! must have verified its copy. If some lack it and it is not garbage, it is pushed to them first, because a member may
+//! serve without a chunk that it could not fetch (`catchup.rs`). Backfill of the group is suspended during the
+//! deletion, so that a server that rejoins does not count these chunks as present.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -14,18 +14,21 @@ use tokio::time::{Instant, sleep};
 use weft_core::ids::{PgId, ReplicaId};
 use weft_core::refusal::Refusal;
 use weft_core::site::{MemberState, Pg};
+use weft_proto::pb::fsck_client::FsckClient;
 use weft_proto::{PROTOCOL, pb};
 
 use super::{MIN_PAGE_PAUSE, PAGE, RPC_TIMEOUT, drop_garbage};
 use crate::chunk::compare::{self, Source};
 use crate::chunk::digest::SortKey;
-use crate::chunk::fetch::chunk_ref;
+use crate::chunk::fetch::{answered, chunk_ref, envelope, malformed};
 use crate::chunk::forward::forward;
 use crate::chunk::index::ChunkKey;
 use crate::chunk::server::Shared;
 
 /// Grace period after leaving a placement group, before its chunks are deleted.
 const LEAVE_GRACE: Duration = Duration::from_secs(60);
+/// A member answers with what it has verified in this time.
+const VERIFY_MS: u32 = 1000;
 
 /// Runs until shutdown. Chunks that cannot be handed over are tried again after `round`.
 pub(super) async fn run(shared: &Shared, round: Duration) {
@@ -62,13 +65,13 @@ pub(in crate::chunk) async fn walk(
 async fn walk_group(shared: &Shared, pg: PgId) {
     let mut after = None;
     while left_behind(shared, pg).is_some() {
-        let keys: Vec<ChunkKey> = match shared.store.list(pg, after, PAGE) {
-            Ok(page) => page.into_iter().map(|(key, _)| key).collect(),
+        let page = match shared.store.list(pg, after, PAGE) {
+            Ok(page) => page,
             Err(refusal) => return tracing::warn!(%refusal, %pg, "orphan scan cannot list chunks"),
         };
-        let Some(last) = keys.last().map(|key| (key.space, key.chunk)) else { return };
+        let Some(last) = page.last().map(|(key, _)| (key.space, key.chunk)) else { return };
 
-        if let Err(refusal) = leave(shared, pg, &keys, after, last).await {
+        if let Err(refusal) = leave(shared, pg, &page, after, last).await {
             tracing::info!(%pg, why = %refusal, "cannot hand over chunks; will retry");
         }
         after = Some(last);
@@ -87,11 +90,11 @@ fn left_behind(shared: &Shared, pg: PgId) -> Option<Pg> {
     shared.map.pg(pg).filter(|pg| shared.fence.is_current() && left(pg))
 }
 
-/// Deletes `keys`, the local chunks in `(after, last]` of a placement group that this server has left.
+/// Deletes `page`, the local chunks in `(after, last]` of a placement group that this server has left.
 async fn leave(
     shared: &Shared,
     pg: PgId,
-    keys: &[ChunkKey],
+    page: &[(ChunkKey, u32)],
     after: Option<SortKey>,
     last: SortKey,
 ) -> Result<(), Refusal> {
@@ -99,7 +102,7 @@ async fn leave(
     // Read the map after setting the flag, so that backfill sees the flag if this server rejoins later.
     let map_version = shared.map.get().version;
     let Some(found) = left_behind(shared, pg) else { return Ok(()) };
-    let mut lacking: BTreeMap<ChunkKey, Vec<ReplicaId>> = BTreeMap::new();
+    let mut lacking: BTreeMap<ChunkKey, BTreeSet<ReplicaId>> = BTreeMap::new();
     for member in found.members.iter().map(|member| member.replica) {
         let mut held = BTreeSet::new();
         compare::list(shared, pg, Source::complete(member, map_version), after, last, |key, _| {
@@ -107,11 +110,21 @@ async fn leave(
             Ok(())
         })
         .await?;
-        for key in keys.iter().filter(|key| !held.contains(key)) {
-            lacking.entry(*key).or_default().push(member);
+        for (key, _) in page.iter().filter(|(key, _)| !held.contains(key)) {
+            lacking.entry(*key).or_default().insert(member);
         }
     }
-    let everywhere: Vec<ChunkKey> = keys.iter().filter(|key| !lacking.contains_key(key)).copied().collect();
+
+    // A listing includes corrupt chunks.
+    let first = found.members[0].replica;
+    for key in not_intact_on(shared, first, page).await? {
+        lacking.entry(key).or_default().insert(first);
+    }
+    if left_behind(shared, pg).is_none_or(|now| now.epoch != found.epoch) {
+        return Ok(());
+    }
+
+    let everywhere: Vec<ChunkKey> = page.iter().map(|(key, _)| *key).filter(|key| !lacking.contains_key(key)).collect();
     let deleted = shared.store.delete_many(&everywhere).await?;
     shared.counters.left.fetch_add(deleted, Ordering::Relaxed);
     tracing::info!(%pg, deleted, lacking = lacking.len(), "deleted chunks of a placement group that this server has left");
@@ -137,8 +150,45 @@ async fn leave(
     Ok(())
 }
 
+/// Has a member read chunks of one placement group from its disk, and returns those that it could not verify.
+async fn not_intact_on(
+    shared: &Shared,
+    member: ReplicaId,
+    mut chunks: &[(ChunkKey, u32)],
+) -> Result<Vec<ChunkKey>, Refusal> {
+    let mut client = FsckClient::new(shared.peers.node(member.node)?);
+    let on_wire =
+        |&(key, len): &(ChunkKey, u32)| pb::VerifyChunk { space: key.space.0, chunk: Some(chunk_ref(key.chunk)), len };
+
+    let mut unverified = Vec::new();
+    while let Some((first, _)) = chunks.first() {
+        let request = pb::VerifyRequest {
+            envelope: Some(pb::Envelope { deadline_ms: VERIFY_MS, ..envelope() }),
+            pg: first.pg.0,
+            to_node: member.node.0,
+            to_incarnation: member.incarnation.0,
+            chunks: chunks.iter().map(on_wire).collect(),
+        };
+        let results = match answered(client.verify(request)).await {
+            Err(Refusal::Busy { retry_after_ms }) if left_behind(shared, first.pg).is_some() => {
+                sleep(Duration::from_millis(retry_after_ms.into())).await;
+                continue;
+            }
+            reply => reply?.into_inner().chunks,
+        };
+        if !(1..=chunks.len()).contains(&results.len()) {
+            return Err(malformed("a wrong number of verified chunks"));
+        }
+
+        let failed = chunks.iter().zip(&results).filter(|(_, result)| result.copy() != pb::Copy::Whole);
+        unverified.extend(failed.map(|((key, _), _)| *key));
+        chunks = &chunks[results.len()..];
+    }
+    Ok(unverified)
+}
+
 /// Pushes a chunk to members that lack it.
-async fn push_chunk(shared: &Shared, pg: &Pg, key: ChunkKey, members: &[ReplicaId]) -> Result<(), Refusal> {
+async fn push_chunk(shared: &Shared, pg: &Pg, key: ChunkKey, members: &BTreeSet<ReplicaId>) -> Result<(), Refusal> {
     let reader = shared.store.reader(key).await?;
     let chunk = reader.read(0, reader.chunk_len()).await?;
     let deadline_ms = RPC_TIMEOUT.as_millis() as u32;

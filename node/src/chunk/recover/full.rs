@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::header::Remembered;
 use super::replay::{Deleted, Replay};
 use super::segments::Segment;
 use super::{Recovered, Recovery, RecoveryReport};
@@ -39,7 +40,9 @@ pub(super) async fn recover(
     }
 
     let Manifest { stamp, survey, .. } = manifest.unwrap_or_default();
-    let state = State { usage, ..State::default() };
+    // The name of a missing segment stays free, since its file may be put back.
+    let next_number = opened.covered.last_key_value().map_or(0, |(number, _)| number + 1);
+    let state = State { usage, next_number, ..State::default() };
     let mut full = Full { store, state, report, stamp, survey, segments: Vec::new(), read: 0 };
     full.survey(&mut opened).await?;
 
@@ -108,13 +111,19 @@ impl Full<'_> {
     async fn survey(&mut self, opened: &mut Opened) -> Result<(), OpenError> {
         let listed = self.store.list(&mut self.state).await?;
         let is_large = opened.index.takes_manifest(listed.len(), self.state.usage.chunks);
+        let Manifest { stamp, state, .. } = Manifest::read(&*opened.index).unwrap_or_default();
+        let earlier = state.unwrap_or_default().segments;
+        let remember = if stamp == self.stamp { Remembered::Current } else { Remembered::MaybeStale };
+
         for &number in &listed {
             if let Some(&(header, trailer)) = self.survey.get(&number) {
                 self.segments.push(Segment { header, trailer: Some(trailer), walk: None });
                 continue;
             }
 
-            if let Some(mut segment) = self.store.probe(number, &mut self.state, &mut self.report).await? {
+            let known = earlier.get(&number).filter(|known| !known.condemned);
+            let remembered = known.map(|known| remember(known.header));
+            if let Some(mut segment) = self.store.probe(number, remembered, &mut self.state, &mut self.report).await? {
                 if let Some(trailer) = segment.trailer {
                     self.survey.insert(number, (segment.header, trailer));
                 } else {
@@ -148,7 +157,8 @@ impl Full<'_> {
         }
 
         let mut replay = Replay::new(opened.index.clone(), std::mem::take(&mut self.state.usage), &deleted);
-        let (mut segments, mut records) = (0, 0);
+        let mut segments = 0;
+        let mut records = 0;
         for at in 0..self.segments.len() {
             let segment = &mut self.segments[at];
             let from = opened.covered(segment);
@@ -164,7 +174,8 @@ impl Full<'_> {
                 tracing::info!(done = at + 1, of = self.segments.len(), "indexing chunk segments");
                 replay.flush()?;
                 self.save_progress(opened).await?;
-                (segments, records) = (0, 0);
+                segments = 0;
+                records = 0;
             }
         }
         let (usage, duplicates) = replay.finish()?;
@@ -173,7 +184,8 @@ impl Full<'_> {
             (expected, _) = self.count().await?;
         }
         if !is_rebuilt && (usage.chunks, usage.digest) != (expected.chunks, expected.digest) {
-            let (indexed, held) = (usage.chunks, expected.chunks);
+            let indexed = usage.chunks;
+            let held = expected.chunks;
             tracing::warn!(indexed, held, "chunk index does not match the segments; rebuilding it");
             return Ok(false);
         }
@@ -244,7 +256,15 @@ impl Full<'_> {
     async fn commit(&mut self, opened: &Opened, pages: Vec<ManifestPage>) -> Result<(), OpenError> {
         let next = self.store.rng.roll();
         manifest::stage(&*opened.index, pages, next);
-        manifest::publish(self.store.disk, self.store.dir, opened.index.clone(), &mut self.stamp, next).await
+        match manifest::publish(self.store.disk, self.store.dir, opened.index.clone(), &mut self.stamp, next).await {
+            // The changes stay staged for the running store. Those of a rebuild may not fit in memory.
+            Err(OpenError::Index(error)) if error == IndexError::full() && !self.report.index => {
+                self.stamp = self.store.rng.roll();
+                self.state.manifest.note(0);
+                Marker::Absent.write(self.store.disk, self.store.dir).await
+            }
+            published => published,
+        }
     }
 
     async fn finish(mut self, mut opened: Opened) -> Result<Recovered, OpenError> {

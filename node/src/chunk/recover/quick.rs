@@ -4,15 +4,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::header::Remembered;
 use super::replay::{Deleted, Replay};
 use super::segments::Segment;
 use super::{Recovered, Recovery, RecoveryReport, failed};
 use crate::chunk::audit;
-use crate::chunk::format::{Decoded, Entry, FIRST_RECORD, SegmentHeader};
+use crate::chunk::format::{Entry, SegmentHeader};
 use crate::chunk::index::{ChunkIndex, IndexError};
-use crate::chunk::lifecycle::read_table;
 use crate::chunk::store::{OpenError, SegmentState, State};
-use crate::env::write_durable;
 
 /// The replay is held in memory, and lost if it is interrupted. Beyond these sizes, a full recovery does it in steps.
 const MAX_FILES: usize = 2048;
@@ -34,12 +33,9 @@ pub(super) async fn recover(
     let mut report = RecoveryReport::default();
     let mut segments = Vec::new();
     for &number in &to_read {
-        if let Some(known) = state.segments.get(&number)
-            && state.damaged.contains(&number)
-        {
-            restore_header(store, &known.header).await?;
-        }
-        let Some(segment) = store.probe(number, &mut state, &mut report).await? else { continue };
+        let known = state.segments.get(&number).filter(|known| !known.condemned);
+        let remembered = known.map(|known| Remembered::Current(known.header));
+        let Some(segment) = store.probe(number, remembered, &mut state, &mut report).await? else { continue };
         match state.segments.get_mut(&number).filter(|known| known.header == segment.header) {
             Some(known) => {
                 unconfirmed.remove(&number);
@@ -66,7 +62,7 @@ pub(super) async fn recover(
     }
     for header in &others {
         let number = header.instance.segment;
-        let Ok(Some((_, table))) = read_table(&*store.open(number).await?, header).await else {
+        let Some(table) = store.table(header).await else {
             return Err(contradiction(format!("the table of segment {number:016x} is corrupt")));
         };
         note_dead(&state, &table, &mut deleted);
@@ -89,17 +85,6 @@ pub(super) async fn recover(
     }
     store.resume_unsealed(segments, &mut state, &mut report).await?;
     Ok(Recovered { index, state, recovery: report, stamp, read: to_read.len() + others.len() })
-}
-
-/// Replaces a corrupt header with the manifest's, if the table shows that the file is still that segment.
-async fn restore_header(store: Recovery<'_>, header: &SegmentHeader) -> Result<(), OpenError> {
-    let file = store.open(header.instance.segment).await?;
-    let start = file.read(0, FIRST_RECORD as usize).await;
-    let is_corrupt = start.is_ok_and(|start| SegmentHeader::decode(&start) == Decoded::Invalid);
-    if is_corrupt && matches!(read_table(&*file, header).await, Ok(Some(_))) {
-        write_durable(&*file, 0, vec![header.encode()]).await.map_err(failed("restore a segment's header"))?;
-    }
-    Ok(())
 }
 
 fn contradiction(why: String) -> OpenError {
@@ -128,7 +113,8 @@ fn forget(index: &dyn ChunkIndex, state: &mut State, number: u64) -> Result<(), 
     let Some(known) = state.segments.remove(&number) else { return Ok(()) };
     // A header becomes durable with the first record.
     let was_empty = !known.sealed && known.tombstone_targets.is_empty();
-    if state.usage.live(number) > 0 || !(known.condemned || was_empty) {
+    // A rebuild would not bring back the tombstones of a damaged segment either.
+    if state.usage.live(number) > 0 || !(known.condemned || was_empty || state.damaged.contains(&number)) {
         return Err(contradiction(format!("segment {number:016x} is missing or damaged")));
     }
 

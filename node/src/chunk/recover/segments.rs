@@ -1,13 +1,16 @@
 //! Reads segment files at startup. Only spares and unsealed segments stay open.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 
+use super::header::Remembered;
 use super::scan::{Scan, ScanError, walk};
 use super::{Recovery, RecoveryReport, failed};
 use crate::chunk::audit::check_header;
 use crate::chunk::format::{Decoded, Entry, FIRST_RECORD, PAGE, SegmentHeader, Trailer};
 use crate::chunk::index::{ChunkIndex, ChunkLocation, SegmentCheckpoint};
 use crate::chunk::lifecycle::{read_table, read_trailer};
+use crate::chunk::marker::Marker;
 use crate::chunk::segment::{self, UnsealedSegment};
 use crate::chunk::store::{OpenError, Spare, State};
 use crate::env::{DiskFile, OpenMode, write_durable};
@@ -51,11 +54,15 @@ impl Recovery<'_> {
     pub(super) async fn probe(
         self,
         number: u64,
+        remembered: Option<Remembered>,
         state: &mut State,
         report: &mut RecoveryReport,
     ) -> Result<Option<Segment>, OpenError> {
         let name = format!("{number:016x}");
-        let file = self.open(number).await?;
+        let Some(file) = self.open_unless_broken(number).await? else {
+            report.set_aside += 1;
+            return Ok(None);
+        };
         if file.len() < FIRST_RECORD + 2 * PAGE && state.usage.live(number) == 0 {
             // Its allocation was interrupted, so it was never used.
             drop(file);
@@ -63,18 +70,22 @@ impl Recovery<'_> {
             self.disk.remove(&path).await.map_err(failed(format!("remove segment {name}")))?;
             return Ok(None);
         }
-        let start = match file.read(0, (FIRST_RECORD + 2 * PAGE) as usize).await {
-            Ok(start) => start,
-            Err(error) => {
-                tracing::error!(%error, segment = name, "cannot read segment; quarantining it");
-                report.set_aside += 1;
-                return Ok(None);
-            }
-        };
+
+        let start = file.read(0, (FIRST_RECORD + 2 * PAGE) as usize).await;
+        let start = start.inspect_err(|error| tracing::error!(%error, segment = name, "cannot read segment")).ok();
+        let mut found =
+            start.as_ref().map_or(Decoded::Invalid, |start| SegmentHeader::decode(&start[..FIRST_RECORD as usize]));
+        if found == Decoded::Invalid
+            && let Some(remembered) = remembered
+            && let Some(header) = remembered.restore(&*file).await
+        {
+            found = Decoded::Valid(header);
+        }
 
         // Zeros alone do not show that a segment was never used: a failing disk returns them too.
-        let is_unused = is_zero(&start) && state.usage.live(number) == 0 && lacks_trailer(&*file).await;
-        match SegmentHeader::decode(&start[..FIRST_RECORD as usize]) {
+        let is_unused =
+            start.is_some_and(|start| is_zero(&start)) && state.usage.live(number) == 0 && lacks_trailer(&*file).await;
+        match found {
             Decoded::Valid(header) if header.instance.segment == number && header.sequence == SegmentHeader::FREE => {
                 // The tombstones for its records may be reclaimed from now on, so the free header must be durable.
                 let free = write_durable(&*file, 0, vec![header.encode()]).await;
@@ -98,6 +109,24 @@ impl Recovery<'_> {
         Ok(None)
     }
 
+    /// `None` if an error concerns only this file. A lack of rights or descriptors must not quarantine segments.
+    async fn open_unless_broken(self, number: u64) -> Result<Option<Arc<dyn DiskFile>>, OpenError> {
+        if let Ok(file) = self.open(number).await {
+            return Ok(Some(file));
+        }
+
+        Marker::read(self.disk, self.dir).await?;
+        match self.open(number).await {
+            Err(OpenError::Disk { what, error })
+                if !matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) =>
+            {
+                tracing::error!(%error, "cannot {what}; quarantining it");
+                Ok(None)
+            }
+            opened => opened.map(Some),
+        }
+    }
+
     /// Scans a segment record by record, trusting the data of records below `known`.
     pub(super) async fn walk(
         self,
@@ -105,7 +134,11 @@ impl Recovery<'_> {
         known: u64,
         index: Option<&dyn ChunkIndex>,
     ) -> Result<(), OpenError> {
-        let file = self.open(segment.number()).await?;
+        segment.trailer = None;
+        let Some(file) = self.open_unless_broken(segment.number()).await? else {
+            segment.walk.insert(Scan::default()).is_partial = true;
+            return Ok(());
+        };
         let mut scan = walk(&*file, &segment.header, known, index).await.map_err(|found| match found {
             ScanError::Newer(version) => newer(segment.number(), version),
             ScanError::Disk(error) => OpenError::Disk { what: "scan a segment".into(), error },
@@ -114,16 +147,21 @@ impl Recovery<'_> {
 
         // The header may be one that an earlier start has read.
         scan.is_partial |= file.len() < segment.header.len || check_header(&*file, &segment.header).await.is_err();
-        segment.trailer = None;
         segment.walk = Some(scan);
         Ok(())
+    }
+
+    /// The table of a sealed segment, if it is readable and intact.
+    pub(super) async fn table(self, header: &SegmentHeader) -> Option<Vec<Entry>> {
+        let file = self.open(header.instance.segment).await.ok()?;
+        read_table(&*file, header).await.ok()?.map(|(_, entries)| entries)
     }
 
     /// All records of a segment. A sealed one with a corrupt table becomes unsealed. Its records are trusted, because
     /// all of a sealed segment was durable.
     pub(super) async fn entries(self, segment: &mut Segment) -> Result<Vec<Entry>, OpenError> {
         if segment.walk.is_none() {
-            if let Ok(Some((_, entries))) = read_table(&*self.open(segment.number()).await?, &segment.header).await {
+            if let Some(entries) = self.table(&segment.header).await {
                 return Ok(entries);
             }
             tracing::warn!(segment = segment.number(), "segment table is corrupt; scanning its records");

@@ -7,8 +7,9 @@ use proptest::prelude::*;
 use weft_core::checksum::block_sums;
 
 use super::*;
+use crate::chunk::format::SegmentHeader;
 use crate::chunk::index::{IndexError, MemoryIndexes, SegmentCheckpoint, SledIndexes, memory::MemoryIndex};
-use crate::disk::MemDisk;
+use crate::disk::{MemDisk, STALL_TIMEOUT};
 
 mod large;
 mod quarantine;

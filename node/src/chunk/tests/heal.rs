@@ -234,3 +234,46 @@ async fn one_corrupt_chunk_does_not_block_the_hand_over_by_a_former_member() {
     assert!(three.has(0, 2), "the chunk after the corrupt one was pushed");
     assert!(three.has(2, 1), "the corrupt copy is kept");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_former_member_hands_over_the_last_intact_copy() {
+    let mut three = TestCluster::start().await;
+    three.send(0, three.put(1, 50_000)).await.unwrap();
+    three.next();
+    let mut map = three.map([Serving; 3]);
+    map.pgs[0].members.pop();
+    three.nodes.iter().for_each(|node| node.map.offer(map.clone()));
+    three.grant(Duration::from_secs(60));
+    three.corrupt(0, 1, true).await;
+    three.corrupt(1, 1, false).await;
+
+    let former = &three.nodes[2].server.shared;
+    for is_kept in [true, false] {
+        orphans::hand_over::walk(former, Duration::ZERO, &mut BTreeMap::new(), Duration::ZERO).await;
+        assert!(three.is_intact(0, 1).await);
+        assert_eq!(three.has(2, 1), is_kept);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreadable_chunks_block_backfill_only_while_their_whole_disk_fails() {
+    let mut three = TestCluster::start_with(quick()).await;
+    three.members([Serving, Serving, Away]);
+    three.send(0, three.put(1, 3000)).await.unwrap();
+    for node in &three.nodes[..2] {
+        let store = &node.server.store().inner;
+        let number = store.find(key(1)).unwrap().unwrap().segment;
+        store.disk.remove(&segment::path(&store.segments, number)).await.unwrap();
+        store.files.lock().remove(number);
+    }
+    three.nodes[0].disk.fail_writes(Some(std::io::ErrorKind::Other));
+
+    three.members([Serving, Serving, Behind]);
+    let is_complete = async || !three.nodes[2].server.heartbeat_facts().complete.is_empty();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert!(!is_complete().await);
+
+    three.nodes[0].disk.fail_writes(None);
+    three.until("complete", is_complete).await;
+    assert_eq!(three.nodes[2].server.health().unhealed, 1);
+}

@@ -54,6 +54,29 @@ async fn a_start_after_a_crash_reads_only_recent_segments_and_damage_is_still_fo
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_corrupt_header_is_restored_without_a_table_or_a_stamp() {
+    let (mem, disk) = mem();
+    let root = tempfile::tempdir().unwrap();
+    let indexes = GrowingIndexes::new(root.path(), 1 << 20);
+    let mut store = filled(&disk, &indexes).await;
+
+    for (counter, has_stamp) in [(CHUNKS - 1, true), (7, false)] {
+        let path = segment::path(&store.inner.segments, store.inner.find(key(counter)).unwrap().unwrap().segment);
+        store.shutdown().await;
+        drop(store);
+        for page in [0, 1, 4] {
+            mem.corrupt(&path, page * PAGE as usize, 1);
+        }
+        if !has_stamp {
+            Marker::Absent.write(&*disk, Path::new("chunks")).await.unwrap();
+        }
+
+        store = start(&disk, &indexes).await;
+        assert_eq!(read(&store, counter).await.unwrap(), bytes(counter, LEN));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_index_that_loses_a_chunk_fails_the_store_and_is_rebuilt() {
     let (_, disk) = mem();
     let root = tempfile::tempdir().unwrap();
