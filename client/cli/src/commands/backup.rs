@@ -18,7 +18,7 @@ use crate::table::{Align, Table};
 use crate::{human, output};
 
 const REPAIR_HINT: &str = "put back a copy of it. Or delete it and run `weft backup create`, which stores again what the \
-                           cluster still has";
+                           cluster still has. `weft backup prune` repairs an index";
 
 /// Runs a `weft backup` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, command: BackupCommand, json: bool) -> Result<(), Failure> {
