@@ -58,7 +58,9 @@ def filled(bench: Bench, count: int) -> tuple[Cluster, Start]:
             segments.write(cluster.first.data, FIRST_SEGMENT + number)
         run("sync", "--file-system", cluster.dir)
 
-    return cluster, restart(cluster, fill)
+    start = restart(cluster, fill)
+    cluster.wait_for("the compaction of the new index", lambda: "weft-index" not in cluster.first.threads(), 1)
+    return cluster, start
 
 
 def write_cpu_s(cluster: Cluster, file: Path) -> float:

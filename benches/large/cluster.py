@@ -95,6 +95,9 @@ class Node:
         # The id that clock_getcpuclockid(3) returns. This clock is exact, and includes threads that have ended.
         return time.clock_gettime(~self.process.pid << 3 | 2)
 
+    def threads(self) -> list[str]:
+        return [name.read_text().strip() for name in Path(f"/proc/{self.process.pid}/task").glob("*/comm")]
+
     def peak_mib(self) -> int:
         return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{self.process.pid}/status").read_text())[0]) >> 10
 
