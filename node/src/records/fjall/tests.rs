@@ -121,15 +121,17 @@ async fn trimming_keeps_a_torn_or_corrupt_journal_as_fjall_would_find_it() {
     fs::File::options().write(true).open(&path).unwrap().set_len(200_000).unwrap();
     let intact = fs::read(&path).unwrap();
     let find = |key: &[u8]| memchr::memmem::find(&intact, key).unwrap() + key.len();
+    // The key of a link begins alike.
+    let checkpoint = memchr::memmem::rfind(&intact[..find(b"key 00000100")], &CHECKPOINT_KEY).unwrap();
 
-    for (key, left) in [(&CHECKPOINT_KEY[..], 100), (b"key 00000100", 100), (b"key 00000102", 102)] {
-        fs::write(&path, &intact[..find(key)]).unwrap();
+    for (at, left) in [(checkpoint, 100), (find(b"key 00000100"), 100), (find(b"key 00000102"), 102)] {
+        fs::write(&path, &intact[..at]).unwrap();
         assert_eq!([count(dir.path(), 1).await, count(dir.path(), 2).await], [Ok(left), Ok(2)]);
     }
 
-    for key in [&CHECKPOINT_KEY[..], b"key 00000007", b"key 00000101"] {
+    for at in [checkpoint + CHECKPOINT_KEY.len(), find(b"key 00000007"), find(b"key 00000101")] {
         let mut flipped = intact.clone();
-        flipped[find(key) + 2] ^= 1;
+        flipped[at + 2] ^= 1;
         fs::write(&path, flipped).unwrap();
         assert!(matches!(count(dir.path(), 1).await, Err(OpenError::Corrupt(_))));
     }
