@@ -27,10 +27,17 @@ def check_cluster(node: Machine) -> None:
     def status() -> dict:
         return json.loads(node.sh("weft cluster status --json || true"))
 
+    def is_settled() -> bool:
+        before = status()["placement"]
+        node.sh("sleep 5; weft cluster wait")
+        return status()["placement"] == before
+
+    # fsck reports a member that is backfilling.
+    wait_for("the last move", is_settled)
     wait_for("replicas on separate hosts", lambda: status()["hosts_may_fail"] == 1)
     roles = sorted((each["addr"], each["meta"], each["chunk"]) for each in status()["nodes"])
     assert roles == [(f"node{n}:{port}", port == 7400, port != 7400) for n in (1, 2, 3) for port in (7400, 7501, 7502)]
-    node.sh("weft cat /datasets/bash | cmp - /usr/bin/bash; weft fsck --deep")
+    node.sh("weft cat /datasets/bash | cmp - /usr/bin/bash; weft fsck --deep >&2")
     assert node.sh("ls /var/lib/weft/index") == "1\n2\n"
     assert "index" not in node.sh("ls /var/lib/weft/1/chunks").split()
 
