@@ -30,7 +30,7 @@ use super::orphans::{self, Agenda, Span};
 use super::recover::RecoveryReport;
 use super::scrub::{self, ScrubCounters};
 use super::service::{ChunkService, Counters};
-use super::store::{NewChunk, OpenError, Store, StoreSettings};
+use super::store::{NewChunk, OpenError, Store, StoreFacts, StoreSettings};
 use crate::env::{Disk, NodeEnv};
 use crate::identity::Identity;
 use crate::map::SharedMap;
@@ -268,7 +268,10 @@ impl ChunkServer {
             }
         };
         let complete = map.pgs.iter().filter(done);
-        let low_space = self.shared.low_space.lock().update(&store, self.shared.reserve_bytes, Instant::now());
+
+        let is_at_reserve = store.space.total_bytes > 0 && store.space.free_bytes < self.shared.reserve_bytes;
+        let judged = StoreFacts { full: store.full || is_at_reserve, ..store.clone() };
+        let low_space = self.shared.low_space.lock().update(&judged, self.shared.reserve_bytes, Instant::now());
         HeartbeatFacts {
             total_bytes: store.space.total_bytes,
             free_bytes: store.space.free_bytes,

@@ -12,12 +12,13 @@ use tokio::time::Instant;
 use weft_core::entry::Command;
 use weft_core::ids::{GroupId, NodeId, VolumeId};
 use weft_core::level::FeatureLevel;
+use weft_core::limits::MAX_REPLICATION;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
 use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
 use weft_core::site::plan;
-use weft_core::site::{ClusterMap, SiteCommand, Volume, VolumeState};
+use weft_core::site::{ClusterMap, SiteCommand, Volume, VolumeState, min_write_copies};
 
 use super::failure_detector::{Heartbeat, Liveness};
 use super::heartbeat::NodeState;
@@ -282,5 +283,20 @@ fn seen(leader: &ClusterLeader, map: &ClusterMap, liveness: &BTreeMap<NodeId, Li
     let nodes = liveness.iter().map(|(node, liveness)| (*node, liveness.presence())).collect();
     let mut seen = plan::Liveness { nodes, repair_after_ms: leader.repair_after.as_millis() as u64 };
     leader.degraded_disks.evict(map, &mut seen);
+    close_exhausted(&mut seen);
     seen
+}
+
+/// Marks the disks that are down to their reserve as full, if writes can go on without them. Such a disk may hold no
+/// placement group, and would then never use up its last segment.
+fn close_exhausted(liveness: &mut plan::Liveness) {
+    let alive = liveness.nodes.values_mut().filter_map(|presence| match presence {
+        plan::Presence::Alive(report) => Some(report),
+        _ => None,
+    });
+    let (cramped, others): (Vec<_>, Vec<_>) = alive.partition(|report| report.cramped_ms > 0);
+
+    if others.iter().filter(|report| report.free_bytes > 0).count() >= min_write_copies(MAX_REPLICATION) {
+        cramped.into_iter().for_each(|report| report.full |= report.total_bytes > 0 && report.free_bytes == 0);
+    }
 }

@@ -60,7 +60,9 @@ fn chunks_that_a_start_has_lost_are_reported() {
     // The walk that follows an election could find the first loss, but not the second.
     for _ in 0..2 {
         shell.run("weft mkdir /single/d; for n in $(seq 40); do seq 20000 | weft put - /single/d/$n; done");
-        let node = &mut cluster.nodes[2];
+        // The root volume is in group 1, and the next one in group 2.
+        let follower = (cluster.leader(2).unwrap() + 1) % 3;
+        let node = &mut cluster.nodes[follower];
         node.stop();
         std::fs::remove_dir_all(node.directory.join("data/chunks/segments")).unwrap();
         node.start();
