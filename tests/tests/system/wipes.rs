@@ -1,5 +1,7 @@
 //! Wipes each node in turn, waiting for repair in between. No original copy remains, yet all data must be intact.
 
+use std::time::{Duration, Instant};
+
 use weft_tests::{Cluster, OPTIMISED, make_tree, run, say, wait_for};
 
 use crate::tiers::has_problem;
@@ -52,23 +54,15 @@ fn an_accepted_loss_of_chunks_stays_in_the_status_until_their_files_are_gone() {
 
 #[test]
 #[ignore = "system tier: waits for a background check"]
-fn chunks_that_a_start_has_lost_are_reported() {
-    let mut cluster = Cluster::start(3);
-    let shell = cluster.shell();
-    shell.run("weft volume create single --replication 1; weft cluster wait");
+fn chunks_that_a_start_has_lost_are_reported_before_the_regular_walk() {
+    let mut cluster = Cluster::start(1);
+    cluster.shell().run("seq 20000 | weft put - /f");
+    let node = &mut cluster.nodes[0];
+    node.stop();
+    std::fs::remove_dir_all(node.directory.join("data/chunks/segments")).unwrap();
 
-    // The walk that follows an election could find the first loss, but not the second.
-    for _ in 0..2 {
-        shell.run("weft mkdir /single/d; for n in $(seq 40); do seq 20000 | weft put - /single/d/$n; done");
-        // The root volume is in group 1, and the next one in group 2.
-        let follower = (cluster.leader(2).unwrap() + 1) % 3;
-        let node = &mut cluster.nodes[follower];
-        node.stop();
-        std::fs::remove_dir_all(node.directory.join("data/chunks/segments")).unwrap();
-        node.start();
-        wait_for("the loss of the chunks", || has_problem(&cluster, "chunks_lost"));
-
-        shell.run("weft rm -r /single/d");
-        cluster.wait_healthy();
-    }
+    let regular_walk = Instant::now() + Duration::from_secs(60);
+    node.start();
+    wait_for("the loss of the chunks", || has_problem(&cluster, "chunks_lost"));
+    assert!(Instant::now() < regular_walk);
 }
