@@ -69,7 +69,7 @@ impl SharedMap {
         (weights.digest() != have?).then(|| weights.as_ref().into())
     }
 
-    /// Changes when a chunk server has started with damage, and may have lost chunks. 0 if none has.
+    /// Changes when a chunk server has started, and may have lost chunks. 0 if none has.
     pub(crate) fn recoveries(&self) -> u64 {
         self.recoveries.load(Ordering::Relaxed)
     }

@@ -80,6 +80,12 @@ impl Uncommitted {
     }
 }
 
+impl State {
+    pub(super) fn is_committed(&self) -> bool {
+        self.failed.is_none() && self.manifest.pages.is_empty()
+    }
+}
+
 /// Commits if it is time, or if the store has just become large enough for a manifest. Returns whether it did.
 pub(super) async fn commit_if_due(inner: &Inner) -> bool {
     let is_due = {

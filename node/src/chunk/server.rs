@@ -27,7 +27,6 @@ use super::heal::{self, Healer};
 use super::index::ChunkKey;
 use super::low_space::LowSpace;
 use super::orphans::{self, Agenda, Span};
-use super::recover::RecoveryReport;
 use super::scrub::{self, ScrubCounters};
 use super::service::{ChunkService, Counters};
 use super::store::{NewChunk, OpenError, Store, StoreFacts, StoreSettings};
@@ -164,7 +163,7 @@ impl ChunkServer {
         };
         let store = Store::open(env.disk.clone(), &*env.indexes, env.dice.clone(), store).await?;
         let agenda = orphans::load(&*env.disk, &store).await;
-        let recovery = if store.recovery_report() == RecoveryReport::default() { 0 } else { env.dice.roll() };
+        let recovery = if store.may_have_lost_chunks() { env.dice.roll() } else { 0 };
         let shared = Arc::new(Shared {
             replica: identity.replica(),
             fence: Fence::new(map.clone(), identity.replica()),

@@ -131,6 +131,8 @@ pub struct StoreFacts {
 /// The chunks of one disk.
 pub struct Store {
     pub(super) inner: Arc<Inner>,
+    /// The manifest may have been behind the segments, so the loss of a recent one would not have been noticed.
+    follows_crash: bool,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -166,6 +168,8 @@ pub(crate) struct Inner {
     pub(crate) recovery: RecoveryReport,
 }
 
+/// Exists from the shutdown of a store with a manifest to its next start.
+const STOPPED_FILE: &str = "stopped";
 /// Read size when verifying a chunk in the background.
 const VERIFY_READ_BYTES: u32 = 1 << 20;
 
@@ -186,6 +190,7 @@ impl Store {
         let state = &mut recovered.state;
         state.queue_reclaimable();
         let has_manifest = state.manifest.is_kept;
+        let follows_crash = has_manifest && disk.remove(&settings.folder.join(STOPPED_FILE)).await.is_err();
         tracing::info!(
             segments = state.segments.len(),
             read = recovered.read,
@@ -223,7 +228,7 @@ impl Store {
         if has_manifest {
             tasks.push(tokio::spawn(audit::run(inner.clone())));
         }
-        Ok(Store { inner, tasks: Mutex::new(tasks) })
+        Ok(Store { inner, follows_crash, tasks: Mutex::new(tasks) })
     }
 
     /// Stores a chunk, and returns once it is durable and indexed. Idempotent for the same id and data. A corrupt
@@ -471,6 +476,11 @@ impl Store {
         RecoveryReport { set_aside: at_startup.set_aside + self.inner.state.lock().found_damaged, ..at_startup }
     }
 
+    /// Whether the store may lack chunks that it had before its start.
+    pub(crate) fn may_have_lost_chunks(&self) -> bool {
+        self.follows_crash || self.inner.recovery != RecoveryReport::default()
+    }
+
     /// The number of segment files that were read before the store served.
     pub fn segments_read(&self) -> usize {
         self.inner.segments_read
@@ -509,6 +519,10 @@ impl Store {
         let save = async {
             if self.inner.state.lock().manifest.is_kept {
                 manifest::commit(&self.inner, &mut stamp).await;
+                if self.inner.state.lock().is_committed() {
+                    // Without it, the next start only causes a check.
+                    let _ = self.inner.disk.write_small(&self.inner.settings.folder.join(STOPPED_FILE), &[]).await;
+                }
             } else {
                 completion::save(&self.inner);
             }

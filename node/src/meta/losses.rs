@@ -2,7 +2,7 @@
 //! so none of them knows of a chunk that all lack.
 //!
 //! A group's leader walks each space's references slowly, and compares them with the listings: after its election, at
-//! the scrub's interval, when a chunk server has started with damage, and when a placement group goes on without its
+//! the scrub's interval, when a server's start may have lost chunks, and when a placement group goes on without its
 //! serving members. A walk stays at a page with a lost chunk until that is stored again or freed. A standby has a check
 //! of its own, which also repairs.
 

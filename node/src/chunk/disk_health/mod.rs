@@ -40,7 +40,7 @@ pub(crate) struct DiskHealth {
     is_probe_wanted: AtomicBool,
     /// The time that a modest hard disk would have needed for the I/O since the last probe.
     work_us: AtomicU64,
-    /// Identifies a start that has found damage; otherwise 0.
+    /// Identifies a start that may have lost chunks; otherwise 0.
     recovery: u64,
 }
 

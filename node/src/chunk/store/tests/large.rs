@@ -39,6 +39,7 @@ async fn a_start_after_a_crash_reads_only_recent_segments_and_damage_is_still_fo
     mem.corrupt(&headless, PAGE as usize, 1);
 
     let store = start(&disk, &indexes).await;
+    assert!(store.may_have_lost_chunks());
     assert!(store.segments_read() < 6, "{}", store.segments_read());
     assert_eq!((store.usage_by_pg(), store.has(key(1))), (usage, Ok(false)));
     tokio::time::sleep(Duration::from_secs(60)).await;
@@ -73,6 +74,7 @@ async fn a_corrupt_header_is_restored_without_a_table_or_a_stamp() {
 
         store = start(&disk, &indexes).await;
         assert_eq!(read(&store, counter).await.unwrap(), bytes(counter, LEN));
+        assert!(!store.follows_crash);
     }
 }
 
