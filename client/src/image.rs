@@ -41,7 +41,7 @@ impl ImageCalls for Client {
         let shared = &self.shared;
         let deadline = match ask {
             ImageAsk::Read { .. } | ImageAsk::Summarise { .. } => VIEW_DEADLINE,
-            ImageAsk::Restore { .. } | ImageAsk::Missing { .. } => IMPORT_DEADLINE,
+            ImageAsk::Restore { .. } | ImageAsk::RestoreWithOwners { .. } | ImageAsk::Missing { .. } => IMPORT_DEADLINE,
             _ => shared.options.deadline,
         };
         let options = ConnectOptions { attempt: ATTEMPT_TIMEOUT, ..shared.options.clone() };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::{StreamExt, TryStreamExt};
 use weft_client::Client;
 use weft_client::fsck::Census;
-use weft_core::ids::{ChunkId, GroupId};
+use weft_core::ids::{ChunkId, GroupId, SpaceId};
 use weft_core::image::import::Phase;
 use weft_core::image::{self, ImageAsk, ImageReply, Layout, Part};
 use weft_core::site::Volume;
@@ -32,6 +32,8 @@ const LOST_BEFORE_COMMIT: &str =
     "the cluster has lost data that it had received: run `weft site standby --cancel`, then restore again";
 const LOST_AFTER_COMMIT: &str =
     "the backup was applied, but the cluster has lost data, which `weft fsck` lists: restore into a new cluster";
+const LOSES_OWN_GROUP: &str = "had its own metadata group, but must share one here: no group could be added, which \
+                               takes running metadata nodes for all its replicas";
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,13 +84,26 @@ impl Repository {
             return Err(fault);
         }
 
-        let start = ImageAsk::Restore { backup: id, image: backup.cluster.clone() };
+        let image = backup.cluster.clone();
+        let owners = self.owners(&manifest).await?;
+        // An earlier release understands only the first request, and says why it refuses the image.
+        let level = async || weft_client::cluster_level(&client.node_reports(&client.cluster_map()).await);
+        let start = match owners.is_empty() || level().await.is_some_and(|level| level < image.level) {
+            true => ImageAsk::Restore { backup: id, image },
+            false => ImageAsk::RestoreWithOwners { backup: id, image, owners: owners.clone() },
+        };
         let ImageReply::Started { import, layout } = client.call(GroupId::SYSTEM, start).await? else {
             return Err(unexpected().into());
         };
         let round = import.round;
         if import.phase != Phase::Receiving {
             return Ok((backup, round));
+        }
+
+        for volume in &backup.cluster.volumes {
+            if owners.contains(&volume.space) && layout.shares_group(volume.space) {
+                transfer.note(&format!("volume {} {LOSES_OWN_GROUP}", volume.name));
+            }
         }
 
         transfer.expect(manifest.bytes);
@@ -119,6 +134,18 @@ impl Repository {
 
         client.call(GroupId::SYSTEM, ImageAsk::Commit { round, as_of: backup.time }).await?;
         Ok((backup, round))
+    }
+
+    /// The spaces that had a group to themselves.
+    async fn owners(&self, manifest: &Manifest) -> Result<Vec<SpaceId>> {
+        let keys = Layout::owner_keys();
+        let mut owners = Vec::new();
+        for page in manifest.pages(Part::Cluster.space()) {
+            if page.start < keys.end && keys.start < page.end {
+                owners.extend(Layout::owners(&self.read_page(page).await?));
+            }
+        }
+        Ok(owners)
     }
 
     /// The record of a received chunk outlasts its data, and fixes its placement group. So a chunk that the cluster has

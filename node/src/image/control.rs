@@ -1,6 +1,6 @@
 //! The requests that start and end an import, on the leader of the system group.
 
-use weft_core::ids::{GroupId, SiteId};
+use weft_core::ids::{GroupId, SiteId, SpaceId};
 use weft_core::image::handover::{Claim, Role, Takeover};
 use weft_core::image::import::{self, Import, Phase, Supplier};
 use weft_core::image::intake::{self, ImageStep};
@@ -37,9 +37,9 @@ impl Images {
                 }
                 return Ok(ImageReply::Done);
             }
-            ImageAsk::Restore { backup, image } => {
-                Refusal::check_size("the backup's id", backup.len() as u64, MAX_ID)?;
-                return self.restore(sender, system, backup, &image).await;
+            ImageAsk::Restore { backup, image } => return self.restore(sender, system, backup, &image, &[]).await,
+            ImageAsk::RestoreWithOwners { backup, image, owners } => {
+                return self.restore(sender, system, backup, &image, &owners).await;
             }
             ImageAsk::Touch { round } => {
                 change(system, |known| known.require_receiving(round).map(|()| wanted_at(known, now))).await?;
@@ -145,13 +145,15 @@ impl Images {
         system: &Group,
         backup: String,
         image: &Description,
+        owners: &[SpaceId],
     ) -> Result<ImageReply, Refusal> {
+        Refusal::check_size("the backup's id", backup.len() as u64, MAX_ID)?;
         let what = format!("backup {backup} of cluster {}", image.name);
         let known = system.read(import::state).await?;
         if known.is_none_or(|known| known.current.is_none() && known.phase == Phase::Receiving) {
             // An image that does not fit must not displace a restore that is under way.
             self.check_empty().await?;
-            self.plan(system, image, &[]).await?;
+            self.plan(system, image, &[], owners).await?;
         }
 
         let (import, is_new) = self.start(system, Supplier::Backup(backup)).await?;
@@ -159,7 +161,7 @@ impl Images {
             return Ok(ImageReply::Started { import, layout: Layout::default() });
         }
 
-        let layout = self.begin(system, import.round, image).await?;
+        let layout = self.begin(system, import.round, image, owners).await?;
         self.copier.site.leader.note(system, sender.user, Act::new("restore started", what)).await;
         Ok(ImageReply::Started { import, layout })
     }
@@ -202,17 +204,55 @@ impl Images {
         &self,
         system: &Group,
         image: &Description,
-        pending: &[(weft_core::ids::SpaceId, GroupId)],
+        pending: &[(SpaceId, GroupId)],
+        owners: &[SpaceId],
     ) -> Result<Layout, Refusal> {
         let here = system.read(Description::read).await?;
         crate::site::refresh(system, &self.copier.map)?;
-        Layout::plan(image, &here, &self.copier.map.get(), pending)
+        Layout::plan_with_owners(image, &here, &self.copier.map.get(), pending, owners)
+    }
+
+    /// [`Images::plan`], after adding the groups that new `owners` need. If that is impossible they share groups, because
+    /// a copy of the data matters more.
+    async fn plan_and_add_groups(
+        &self,
+        system: &Group,
+        image: &Description,
+        pending: &[(SpaceId, GroupId)],
+        owners: &[SpaceId],
+    ) -> Result<Layout, Refusal> {
+        loop {
+            let layout = self.plan(system, image, pending, owners).await?;
+            let map = self.copier.map.get();
+            let is_new = |space| {
+                map.volumes.iter().all(|volume| volume.space != space)
+                    && pending.iter().all(|(known, _)| *known != space)
+            };
+            let Some(space) = owners.iter().find(|space| is_new(**space) && layout.shares_group(**space)) else {
+                return Ok(layout);
+            };
+
+            match self.copier.site.leader.add_group(system).await {
+                Err(Refusal::NoSpace { why } | Refusal::Invalid { why }) => {
+                    let volume = image.volumes.iter().find(|volume| volume.space == *space).map(|volume| &volume.name);
+                    tracing::warn!(volume, why, "a volume that had its own metadata group must share one here");
+                    return Ok(layout);
+                }
+                added => added?,
+            }
+        }
     }
 
     /// Fixes where the spaces of an image go, and has all groups begin a round.
-    pub(crate) async fn begin(&self, system: &Group, round: u64, image: &Description) -> Result<Layout, Refusal> {
+    pub(crate) async fn begin(
+        &self,
+        system: &Group,
+        round: u64,
+        image: &Description,
+        owners: &[SpaceId],
+    ) -> Result<Layout, Refusal> {
         let pending = system.read(import::state).await?.map(|known| known.groups).unwrap_or_default();
-        let layout = self.plan(system, image, &pending).await?;
+        let layout = self.plan_and_add_groups(system, image, &pending, owners).await?;
         let map = self.copier.map.get();
         change_role(system, |mut role| {
             let known = role.import.as_mut().ok_or_else(no_import)?;

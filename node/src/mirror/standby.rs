@@ -22,11 +22,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use weft_core::ids::{GroupId, SiteId};
+use weft_core::ids::{GroupId, SiteId, SpaceId};
 use weft_core::image::handover::{Marks, Role, Stance, Takeover};
 use weft_core::image::import::{self, Import, Phase, Supplier};
 use weft_core::image::patch::MarkedView;
-use weft_core::image::{Description, END, ImageAsk, ImageReply, Part, START};
+use weft_core::image::{Description, END, ImageAsk, ImageReply, Layout, Part, START};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::MirrorPolicy;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
@@ -416,11 +416,14 @@ impl Receiver<'_> {
     async fn run(&self, images: &Images, system: &Group, round: u64) -> Result<Duration, Refusal> {
         let Receiver { source, export, repairer, now, before, may_skip } = *self;
         let theirs = &now.survey.cluster;
-        let layout = images.begin(system, round, theirs).await?;
+        let here = system.read(Description::read).await?.volumes;
+        let is_new = |id| here.binary_search_by_key(&id, |known| known.id).is_err();
+        let owners =
+            if theirs.volumes.iter().any(|volume| is_new(volume.id)) { self.owners().await? } else { Vec::new() };
+        let layout = images.begin(system, round, theirs, &owners).await?;
         let delivery = &Delivery::new(images, round, layout.clone());
 
         // With this cluster's volumes too, so that those which the source has removed are removed here.
-        let here = system.read(Description::read).await?.volumes;
         let gone =
             here.iter().filter(|volume| theirs.volumes.binary_search_by_key(&volume.id, |known| known.id).is_err());
         let mut parts = Part::of_volumes(theirs.volumes.iter().chain(gone));
@@ -442,6 +445,18 @@ impl Receiver<'_> {
             }
         }
         Ok(scan)
+    }
+
+    /// The source's spaces that have a group to themselves.
+    async fn owners(&self) -> Result<Vec<SpaceId>, Refusal> {
+        let mut owners = Vec::new();
+        let mut keys = Layout::owner_keys();
+        while !keys.is_empty() {
+            let page = self.export.read(GroupId::SYSTEM, &Part::Cluster, &keys.start, &keys.end).await?;
+            owners.extend(Layout::owners(&page.records));
+            keys.start = page.end;
+        }
+        Ok(owners)
     }
 }
 

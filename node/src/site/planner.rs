@@ -85,6 +85,12 @@ impl ClusterLeader {
         if has_empty || map.volume_named(name).is_some() || system.is_frozen() {
             return Ok(());
         }
+        self.add_group(system).await
+    }
+
+    /// Adds a metadata group, unless another request has just done so.
+    pub(crate) async fn add_group(&self, system: &Group) -> Result<(), Refusal> {
+        let map = self.map.get();
         if map.groups.len() > MAX_GROUPS {
             return Err(Refusal::NoSpace { why: format!("all {MAX_GROUPS} metadata groups are in use") });
         }

@@ -239,6 +239,23 @@ async fn a_restore_that_meets_a_fault_gives_the_latest_files_or_can_be_repeated(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_adds_a_group_for_each_volume_that_had_its_own() {
+    let source = Source::new(&[]).await;
+    for name in ["large", "busy"] {
+        source.cluster.client.create_volume_in_own_group(0, name, 1, None).boxed_local().await.unwrap();
+    }
+    let repository = repository(source.objects.clone());
+    let id = source.back_up(&repository).await.unwrap();
+
+    let target = Cluster::start().boxed_local().await;
+    repository.restore(&target.client, &id, &Transfer::default()).boxed_local().await.unwrap();
+    let groups: BTreeSet<_> = target.client.volumes().await.unwrap().iter().map(|volume| volume.group).collect();
+    assert_eq!(groups.len(), 3);
+    target.stop().await;
+    source.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_fails_if_the_cluster_has_lost_chunks_before_or_after_the_commit() {
     let source = Source::new(&[&["a", "b"]]).await;
     let repository = repository(source.objects.clone());

@@ -292,3 +292,25 @@ async fn a_round_that_meets_a_fault_is_applied_whole_or_not_at_all() {
     pair.standby.stop().boxed_local().await;
     pair.source.stop().boxed_local().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_volume_keeps_its_own_group_on_a_standby() {
+    let mut pair = Pair::start().boxed_local().await;
+    pair.source.client.create_volume_in_own_group(0, "large", 1, Some(b"/large")).boxed_local().await.unwrap();
+    assert!(pair.catch_up().await);
+    for name in ["a", "b", "c"] {
+        pair.source.client.create_volume(name, 1, None).boxed_local().await.unwrap();
+    }
+    pair.add_file("/large").boxed_local().await;
+    let path = PathBuf::from(format!("/large/{}", pair.generation));
+    let data = pair.written.remove(&path).unwrap();
+    assert!(pair.catch_up().await);
+
+    let volumes = pair.standby.client.volumes().await.unwrap();
+    let own = volumes.iter().find(|volume| volume.name == "large").unwrap().group;
+    assert_eq!((volumes.len(), volumes.iter().filter(|volume| volume.group == own).count()), (6, 1));
+
+    let fs = Fs::new(pair.standby.client.clone(), Cred::root());
+    assert_eq!(fs.read(&path).await.unwrap(), data);
+    assert!(fs.create_dir("/large/new").await.is_err(), "the new group is read-only too");
+}

@@ -89,6 +89,7 @@ code_enum!(ImageAsk {
     55 => Changes { view, since, whole, part, from },
     56 => StagePatch { round, part, spans },
     57 => Continuity,
+    58 => RestoreWithOwners { backup, image, owners },
 });
 code_enum!(ImageReply {
     1 => Done,

@@ -1,6 +1,7 @@
 //! Where the importing cluster puts the spaces of an image.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -31,6 +32,20 @@ impl Layout {
         map: &ClusterMap,
         pending: &[(SpaceId, GroupId)],
     ) -> Result<Layout, Refusal> {
+        Layout::plan_with_owners(image, here, map, pending, &[])
+    }
+
+    /// As [`Layout::plan`], and gives each of the [`owners`](Layout::owners) a group to itself while one is empty.
+    ///
+    /// # Errors
+    /// This cluster cannot hold the image.
+    pub fn plan_with_owners(
+        image: &Description,
+        here: &Description,
+        map: &ClusterMap,
+        pending: &[(SpaceId, GroupId)],
+        owners: &[SpaceId],
+    ) -> Result<Layout, Refusal> {
         check_fits(image, here)?;
 
         let default_of =
@@ -46,25 +61,49 @@ impl Layout {
         let mut placed: BTreeMap<SpaceId, (GroupId, u8)> =
             map.volumes.iter().map(|volume| (volume.space, (volume.group, volume.replication))).collect();
         let groups = map.groups.iter().map(|group| group.id).filter(|group| *group != GroupId::SYSTEM);
-        let mut loads: BTreeMap<GroupId, usize> = groups.map(|group| (group, 0)).collect();
-        for group in placed.values().map(|(group, _)| group).chain(pending.iter().map(|(_, group)| group)) {
-            loads.entry(*group).and_modify(|load| *load += 1);
+        let mut held: BTreeMap<GroupId, Vec<SpaceId>> = groups.map(|group| (group, Vec::new())).collect();
+        let mut known: BTreeMap<SpaceId, GroupId> = pending.iter().copied().collect();
+        known.extend(placed.iter().map(|(space, (group, _))| (*space, *group)));
+        for (space, group) in &known {
+            held.entry(*group).and_modify(|spaces| spaces.push(*space));
         }
 
-        let pending: BTreeMap<SpaceId, GroupId> = pending.iter().copied().collect();
-        for volume in &image.volumes {
+        let is_owned = |spaces: &[SpaceId]| matches!(spaces, [space] if owners.contains(space));
+        let (first, others): (Vec<_>, Vec<_>) = image.volumes.iter().partition(|volume| owners.contains(&volume.space));
+        for volume in first.into_iter().chain(others) {
             if placed.contains_key(&volume.space) {
                 continue;
             }
-            let group = pending.get(&volume.space).copied().or_else(|| {
-                let (group, load) = loads.iter_mut().min_by_key(|(_, load)| **load)?;
-                *load += 1;
+            let group = known.get(&volume.space).copied().or_else(|| {
+                let (group, spaces) = held.iter_mut().min_by_key(|(_, spaces)| (is_owned(spaces), spaces.len()))?;
+                spaces.push(volume.space);
                 Some(*group)
             });
             let group = group.ok_or(Refusal::Busy { retry_after_ms: 200 })?;
             placed.insert(volume.space, (group, factor(volume)));
         }
         Ok(Layout { spaces: placed.into_iter().collect() })
+    }
+
+    /// The keys of the cluster state that name the [`owners`](Layout::owners).
+    pub fn owner_keys() -> Range<Bytes> {
+        keys::site_table(&keys::site_own_group(SpaceId(0)))
+    }
+
+    /// The spaces that, by these records of an image's cluster state, were created in a group of their own.
+    pub fn owners(records: &[Record]) -> Vec<SpaceId> {
+        let keys = Layout::owner_keys();
+        records
+            .iter()
+            .filter(|(key, _)| keys.contains(key))
+            .filter_map(|(_, value)| codec::decode(value).ok())
+            .collect()
+    }
+
+    /// Whether another space is in the group of this one.
+    pub fn shares_group(&self, space: SpaceId) -> bool {
+        let (group, _) = self.of(space);
+        self.spaces.iter().any(|(other, (theirs, _))| *other != space && *theirs == group)
     }
 
     /// The group and the replication factor of a space. Space 0 stands for the cluster state.

@@ -90,6 +90,8 @@ pub enum ImageAsk {
     StagePatch { round: u64, part: Part, spans: Vec<(Bytes, Page)> },
     /// For any group, from feature level 12. `Continuity`.
     Continuity,
+    /// From feature level 12: `Restore`, for an image that has [owners](Layout::owners) of groups. `Started`.
+    RestoreWithOwners { backup: String, image: Description, owners: Vec<SpaceId> },
 }
 
 /// The reply to an [`ImageAsk`].
