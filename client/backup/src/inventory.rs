@@ -1,4 +1,4 @@
-//! Inventories, which let a backup rely on the chunks of an earlier one without reading their indexes.
+//! Inventories, which let a backup rely on the chunks of an earlier one without reading the index of each pack.
 //!
 //! A *batch* is the packs that one command wrote together; their names have one suffix. An inventory has a checksum of
 //! each batch's listing, and says that its backup has all its chunks while these objects exist. That stays true whatever
@@ -11,10 +11,13 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::error::{Result, damage};
 use crate::format::{INDEX, INVENTORY, Inventory, MERGED, PACKS};
 use crate::index::{Index, Listing};
-use crate::merged::IndexedPack;
+use crate::merged::{IndexedPack, MERGED_CHUNKS, Merger};
 use crate::pack::batch_of;
 use crate::repository::Repository;
 use crate::transfer::Transfer;
+
+/// Each backup that adds packs adds a merged index. At this many small ones, it combines them with its own.
+pub(crate) const MAX_SMALL_COPIES: usize = if cfg!(test) { 4 } else { 32 };
 
 impl Inventory {
     pub(crate) fn add(&mut self, dir: &str, name: &str, bytes: u64) {
@@ -37,12 +40,14 @@ impl Inventory {
 pub(crate) struct Stock {
     /// The inventory of an earlier backup, if all chunks of that are known to be there.
     proven: Option<Inventory>,
+    /// Its merged indexes that are under half full, and alone in their batches.
+    small_copies: Vec<String>,
     /// Of the packs that it does not cover.
     pub(crate) index: Index,
 }
 
 impl Stock {
-    /// Uses the inventory of the backup `base`, if the repository still matches that.
+    /// Uses the inventory of the backup `base`, if the repository still matches that and its merged indexes are intact.
     pub(crate) async fn load(
         repository: &Repository,
         base: Option<&str>,
@@ -50,16 +55,22 @@ impl Stock {
     ) -> Result<Stock> {
         if let Some(id) = base
             && let Ok(inventory) = damage(repository.read::<Inventory>(&format!("{INVENTORY}/{id}")).await)?
-            && let Some(added) = list_additions(repository, &inventory, condemned).await?
+            && let Some((added, copies)) = list_additions(repository, &inventory, condemned).await?
+            && let Ok(small_copies) = damage(verify_copies(repository, copies).await)?
         {
             return Ok(Stock {
                 proven: Some(inventory),
+                small_copies,
                 index: Index::of_listing(repository, added, condemned).await?,
             });
         }
 
         let all = Listing::of(repository).await?;
-        Ok(Stock { proven: None, index: Index::of_listing(repository, all, condemned).await? })
+        Ok(Stock {
+            proven: None,
+            small_copies: Vec::new(),
+            index: Index::of_listing(repository, all, condemned).await?,
+        })
     }
 
     pub(crate) fn has_base(&self) -> bool {
@@ -74,19 +85,47 @@ impl Stock {
             inventory.add_pack(pack);
         }
 
-        let merged = repository.write_merged(self.index.sound_packs().chain(written), &mut inventory).await?;
-        Ok(merged + inventory.write(repository, id).await?)
+        // The next prune deletes the copies that were combined.
+        let must_combine = !written.is_empty() && self.small_copies.len() >= MAX_SMALL_COPIES;
+        let combined = if must_combine { self.small_copies } else { Vec::new() };
+        for name in &combined {
+            inventory.sums.remove(batch_of(name));
+        }
+
+        let mut merger = Merger::new(repository, &mut inventory);
+        for name in &combined {
+            for (pack, index) in repository.merged(name).await?.packs {
+                merger.add(pack, index).await?;
+            }
+        }
+        for pack in self.index.sound_packs().chain(written) {
+            merger.add(pack.name, pack.index).await?;
+        }
+        Ok(merger.finish().await? + inventory.write(repository, id).await?)
     }
 }
 
-/// The objects of the batches that an inventory lacks; `None` if one of its own has changed.
+/// Reads merged indexes one at a time, and returns those whose batch is small.
+async fn verify_copies(repository: &Repository, mut names: Vec<String>) -> Result<Vec<String>> {
+    let mut chunks: BTreeMap<String, usize> = BTreeMap::new();
+    for name in &names {
+        let count: usize = repository.merged(name).await?.packs.values().map(|index| index.chunks.len()).sum();
+        *chunks.entry(batch_of(name).into()).or_default() += count;
+    }
+
+    names.retain(|name| chunks[batch_of(name)] < MERGED_CHUNKS / 2);
+    Ok(names)
+}
+
+/// The objects of the batches that an inventory lacks, and its merged indexes; `None` if one of its batches has changed.
 async fn list_additions(
     repository: &Repository,
     inventory: &Inventory,
     condemned: &BTreeSet<String>,
-) -> Result<Option<Listing>> {
+) -> Result<Option<(Listing, Vec<String>)>> {
     let mut found = Inventory::default();
     let mut added = Listing::default();
+    let mut copies = Vec::new();
     let mut other_copies = BTreeMap::new();
     for (dir, added) in [(INDEX, &mut added.indexes), (PACKS, &mut added.packs), (MERGED, &mut other_copies)] {
         let visit = |name: String, listed: crate::store::Listed| {
@@ -94,9 +133,10 @@ async fn list_additions(
                 added.insert(name, listed);
             } else if !condemned.contains(&format!("{PACKS}/{name}")) {
                 found.add(dir, &name, listed.bytes);
+                copies.extend((dir == MERGED).then_some(name));
             }
         };
         repository.store.visit(dir, visit).await?;
     }
-    Ok((found == *inventory).then_some(added))
+    Ok((found == *inventory).then_some((added, copies)))
 }

@@ -1,7 +1,7 @@
 //! Merged indexes: second copies of the indexes of many packs.
 //!
-//! A backup does not read the indexes that an inventory covers, and so would not notice that one has rotted. Each is
-//! therefore copied before an inventory covers it, and readers fall back on the copy.
+//! Each index is copied before an inventory covers it. A backup then verifies these few objects instead of the many
+//! indexes, and a reader that finds an index damaged falls back on its copy.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use crate::repository::{Repository, new_name};
 use crate::seal::{hex, random};
 use crate::transfer::Transfer;
 
-/// About 3 MiB before compression.
-const MERGED_CHUNKS: usize = 128 << 10;
+/// 12 MiB in memory.
+pub(crate) const MERGED_CHUNKS: usize = 512 << 10;
 
 /// A pack and its index, both of which are stored.
 pub(crate) struct IndexedPack {
@@ -36,41 +36,57 @@ pub(crate) struct Copies {
     pub(crate) faults: Vec<Error>,
 }
 
-impl Repository {
-    /// Enters the new objects in `inventory`, as a batch of their own. Returns the bytes added.
-    pub(crate) async fn write_merged(
-        &self,
-        mut packs: impl Iterator<Item = IndexedPack>,
-        inventory: &mut Inventory,
-    ) -> Result<u64> {
-        let batch = hex(&random::<8>());
-        let mut bytes = 0;
-        loop {
-            let mut merged = MergedIndex::default();
-            let mut chunks = 0;
-            while chunks < MERGED_CHUNKS
-                && let Some(pack) = packs.next()
-            {
-                chunks += pack.index.chunks.len();
-                merged.packs.insert(pack.name, pack.index);
-            }
+/// Writes merged indexes, and enters them in an inventory as a batch of their own.
+pub(crate) struct Merger<'a> {
+    repository: &'a Repository,
+    inventory: &'a mut Inventory,
+    batch: String,
+    next: MergedIndex,
+    chunks: usize,
+    bytes: u64,
+}
 
-            if merged.packs.is_empty() {
-                return Ok(bytes);
-            }
+impl<'a> Merger<'a> {
+    pub(crate) fn new(repository: &'a Repository, inventory: &'a mut Inventory) -> Merger<'a> {
+        Merger { repository, inventory, batch: hex(&random::<8>()), next: MergedIndex::default(), chunks: 0, bytes: 0 }
+    }
 
-            let name = format!("{}-{batch}", new_name());
-            let stored = self.write(&format!("{MERGED}/{name}"), merged, &Transfer::default()).await?;
-            inventory.add(MERGED, &name, stored);
-            bytes += stored;
+    pub(crate) async fn add(&mut self, pack: String, index: PackIndex) -> Result<()> {
+        self.chunks += index.chunks.len();
+        self.next.packs.insert(pack, index);
+        if self.chunks >= MERGED_CHUNKS { self.flush().await } else { Ok(()) }
+    }
+
+    /// Returns the bytes added.
+    pub(crate) async fn finish(mut self) -> Result<u64> {
+        if !self.next.packs.is_empty() {
+            self.flush().await?;
         }
+        Ok(self.bytes)
+    }
+
+    async fn flush(&mut self) -> Result<()> {
+        let name = format!("{}-{}", new_name(), self.batch);
+        let merged = std::mem::take(&mut self.next);
+        let stored = self.repository.write(&format!("{MERGED}/{name}"), merged, &Transfer::default()).await?;
+
+        self.inventory.add(MERGED, &name, stored);
+        self.bytes += stored;
+        self.chunks = 0;
+        Ok(())
+    }
+}
+
+impl Repository {
+    pub(crate) async fn merged(&self, name: &str) -> Result<MergedIndex> {
+        self.read(&format!("{MERGED}/{name}")).await
     }
 
     /// Reads all merged indexes, and keeps those of the packs `wanted`, which is sorted.
     pub(crate) async fn read_merged(&self, wanted: &[String]) -> Result<Copies> {
         let mut copies = Copies::default();
         for name in self.store.list(MERGED).await?.keys() {
-            match damage(self.read::<MergedIndex>(&format!("{MERGED}/{name}")).await)? {
+            match damage(self.merged(name).await)? {
                 Ok(mut merged) => {
                     merged.packs.retain(|pack, _| wanted.binary_search(pack).is_ok());
                     copies.indexes.extend(merged.packs);

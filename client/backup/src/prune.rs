@@ -11,7 +11,7 @@ use crate::format::{BACKUPS, INDEX, INVENTORY, Inventory, MERGED, PACKS, PAGES, 
 use crate::history::{History, Survey};
 use crate::index::{Entry, Index, Pack};
 use crate::lock::{Lock, Sharing};
-use crate::merged::IndexedPack;
+use crate::merged::{IndexedPack, Merger};
 use crate::repository::{READS, Repository};
 use crate::retention::{Branch, Dated, Retention};
 use crate::roster::Roster;
@@ -277,7 +277,12 @@ impl Sweep<'_> {
         for pack in &left {
             inventory.add_pack(pack);
         }
-        self.repository.write_merged(left.into_iter(), &mut inventory).await?;
+
+        let mut merger = Merger::new(self.repository, &mut inventory);
+        for pack in left {
+            merger.add(pack.name, pack.index).await?;
+        }
+        merger.finish().await?;
 
         for id in marks.latest.values() {
             inventory.write(self.repository, id).await?;

@@ -5,6 +5,7 @@ use futures::FutureExt;
 use super::Source;
 use super::faults::{count_reads, repository};
 use crate::format::{INDEX, INVENTORY, MERGED, PACKS};
+use crate::inventory::MAX_SMALL_COPIES;
 use crate::{Repository, Retention, Transfer};
 
 async fn names(repository: &Repository, dir: &str) -> Vec<String> {
@@ -32,7 +33,8 @@ async fn cost(source: &mut Source) -> (usize, usize) {
     let (counted, reads) = count_reads(&source.objects);
     let id = source.back_up(&counted).await.unwrap();
     source.backups.push((id, source.files.clone()));
-    (reads(INDEX) + reads(MERGED), names(&sound, PACKS).await.len() - before)
+    assert!(reads(MERGED) <= 2 * MAX_SMALL_COPIES);
+    (reads(INDEX), names(&sound, PACKS).await.len() - before)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -69,14 +71,34 @@ async fn a_backup_reads_only_new_indexes_and_outlasts_damage_to_the_others() {
     assert!(verified.damaged.is_empty() && verified.faults.len() == 1, "{verified:?}");
     prune(&sound).await;
 
-    for dir in [MERGED, INDEX] {
+    for (dir, reads) in [(MERGED, 4), (INDEX, 0)] {
         rot(&sound, dir).await;
-        assert_eq!(cost(&mut source).await, (0, 0));
+        assert_eq!(cost(&mut source).await, (reads, 0));
         let verified = sound.verify(true, &Transfer::default()).boxed_local().await.unwrap();
         assert!(verified.damaged.is_empty() && verified.faults.iter().any(|fault| fault.starts_with(dir)));
 
         prune(&sound).await;
         assert_eq!(source.check(&sound).await.len(), 1);
+    }
+    source.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_is_whole_with_combined_copies_and_when_those_have_rotted_too() {
+    let mut source = Source::new(&[&["a"]]).await;
+    let sound = repository(source.objects.clone());
+    let first_copy = names(&sound, MERGED).await.remove(0);
+    for number in 0..3 * MAX_SMALL_COPIES {
+        source.write(&[&number.to_string()]).await;
+        assert_eq!(cost(&mut source).await, (0, 1));
+    }
+    sound.store.delete(&first_copy).await.unwrap();
+
+    for (dir, added_packs) in [(INDEX, 0), (MERGED, 1)] {
+        rot(&sound, dir).await;
+        assert_eq!(cost(&mut source).await.1, added_packs);
+        let verified = sound.verify(true, &Transfer::default()).boxed_local().await.unwrap();
+        assert_eq!(verified.intact.last(), source.ids().last());
     }
     source.cluster.stop().await;
 }
