@@ -23,7 +23,7 @@ use weft_core::site::NodeStatus;
 
 use super::group::Group;
 use super::groups::Groups;
-use super::raft::Pressure;
+use super::raft::{Pressure, Room};
 use crate::env::Space;
 
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
@@ -66,9 +66,16 @@ impl DiskSpace {
         packed
     }
 
-    /// Whether the log may be kept for lagging members. That ends before it takes the space that new chunks need.
-    fn has_room_for_backlog(&self, space: &Space, segment_bytes: u64) -> bool {
-        space.free_bytes >= self.reserve + space.total_bytes / 32 + 4 * segment_bytes
+    /// The log of lagging members never takes the space that new chunks need. That of a snapshot's receiver may, until
+    /// the disk is critically full: then another node leads, or the group stops growing.
+    fn room(&self, space: &Space, segment_bytes: u64) -> Room {
+        if space.free_bytes >= self.reserve + space.total_bytes / 32 + 4 * segment_bytes {
+            Room::ForAll
+        } else if !self.is_packed() && space.free_bytes >= self.floor() + 2 * segment_bytes {
+            Room::ForReceivers
+        } else {
+            Room::ForNone
+        }
     }
 
     /// The free space that the log must not use: the last part of the reserve is for deleting chunks.
@@ -106,11 +113,12 @@ async fn pressure(groups: &Groups) -> Pressure {
     };
 
     let segment_bytes = u64::from(groups.settings().segment_mib) << 20;
-    let has_room = match groups.disk().space().await {
-        Ok(space) => groups.disk_space().has_room_for_backlog(&space, segment_bytes),
-        Err(_) => !groups.is_packed(),
+    let room = match groups.disk().space().await {
+        Ok(space) => groups.disk_space().room(&space, segment_bytes),
+        Err(_) if groups.is_packed() => Room::ForNone,
+        Err(_) => Room::ForAll,
     };
-    Pressure { spared, has_room }
+    Pressure { spared, room }
 }
 
 /// Checks the free space, and reacts to a critically full disk.

@@ -23,7 +23,7 @@ mod types;
 pub(crate) use divergence::TermSkip;
 pub(crate) use log::{erase_log, logged_command};
 pub(crate) use offline::OfflineReplica;
-pub(crate) use retention::{Pressure, Retention};
+pub(crate) use retention::{Pressure, Retention, Room};
 pub(crate) use survey::floor_of;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,7 +3,7 @@
 //! The log is kept for a member that lacks entries, for as long as sending them is cheaper than a snapshot. It is kept
 //! without a limit from the start of a snapshot transfer until the receiver has caught up or stalls, or the receiver
 //! would need another. Followers keep what their leader keeps, because any of them may be the next. A nearly full disk
-//! overrides all this. Retention never affects safety: a member whose entries are purged gets a snapshot.
+//! overrides this ([`Room`]). Retention never affects safety: a member whose entries are purged gets a snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,8 +33,16 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct Pressure {
     /// Keep about this many entries, instead of `snapshot_every` plus `keep_logs`.
     pub(crate) spared: Option<u64>,
-    /// Whether there is space for the entries that other members lack.
-    pub(crate) has_room: bool,
+    pub(crate) room: Room,
+}
+
+/// For which other members the disk has space to keep entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Room {
+    ForAll,
+    /// For those that get a snapshot, which would otherwise never catch up.
+    ForReceivers,
+    ForNone,
 }
 
 /// The state of one replica's retention.
@@ -68,17 +76,20 @@ impl Retention {
         self.receivers.lock().remove(&to);
     }
 
-    /// Follows the receivers' progress, and returns the index after which each needs the entries.
-    fn held_for_receivers(&self, matched: &BTreeMap<ReplicaId, Option<u64>>, snapshot: u64) -> Vec<u64> {
-        let mut receivers = self.receivers.lock();
-        receivers.retain(|member, receiver| {
+    /// Notes the receivers' progress, and drops those that have caught up, stalled or left.
+    fn follow_receivers(&self, matched: &BTreeMap<ReplicaId, Option<u64>>, snapshot: u64) {
+        self.receivers.lock().retain(|member, receiver| {
             let Some(&matched) = matched.get(member) else { return false };
             if let Some(index) = matched.filter(|index| *index > receiver.index) {
                 *receiver = Receiver { index, progressed: Instant::now(), is_moving: false };
             }
             matched < Some(snapshot) && receiver.progressed.elapsed() < STALL_TIMEOUT
         });
-        receivers.values().map(|receiver| receiver.index).collect()
+    }
+
+    /// The index after which the receivers need the entries, for those whose entries are not `purged` yet.
+    fn held_for_receivers(&self, purged: u64) -> Option<u64> {
+        self.receivers.lock().values().map(|receiver| receiver.index).filter(|index| *index >= purged).min()
     }
 }
 
@@ -124,12 +135,13 @@ impl Consensus {
         };
 
         let mut upto = snapshot.saturating_sub(kept);
-        if upto >= purged + min_batch && pressure.has_room {
-            let held = match held {
-                Some(held) => held,
-                None => self.held_as_follower(purged).await,
-            };
-            upto = upto.min(held);
+        if upto >= purged + min_batch {
+            upto = upto.min(match (pressure.room, held) {
+                (Room::ForAll, Some(held)) => held,
+                (Room::ForAll, None) => self.held_as_follower(purged).await,
+                (Room::ForReceivers, _) => self.network.retention.held_for_receivers(purged).unwrap_or(u64::MAX),
+                (Room::ForNone, _) => u64::MAX,
+            });
         }
         if upto < purged + min_batch {
             return Ok(());
@@ -164,7 +176,8 @@ impl Consensus {
         }
 
         needs.retain(|index| *index >= purged && self.is_worth_keeping_after(*index));
-        needs.extend(retention.held_for_receivers(&matched, snapshot).into_iter().filter(|index| *index >= purged));
+        retention.follow_receivers(&matched, snapshot);
+        needs.extend(retention.held_for_receivers(purged));
         Some(needs.into_iter().min().unwrap_or(last_log))
     }
 
@@ -206,7 +219,10 @@ mod tests {
     async fn a_receiver_holds_the_log_until_it_catches_up_stalls_or_leaves() {
         let retention = Retention::new(&RaftSettings::default());
         let member = ReplicaId::default();
-        let held = |matched| retention.held_for_receivers(&[(member, matched)].into(), 1000).pop();
+        let held = |matched| {
+            retention.follow_receivers(&[(member, matched)].into(), 1000);
+            retention.held_for_receivers(0)
+        };
 
         retention.hold(member, 100, false);
         assert_eq!([held(None), held(Some(7))], [Some(100); 2]);
@@ -220,6 +236,7 @@ mod tests {
         retention.hold(member, 100, false);
         assert_eq!(held(Some(1000)), None);
         retention.hold(member, 100, true);
-        assert_eq!(retention.held_for_receivers(&BTreeMap::new(), 1000).pop(), None);
+        retention.follow_receivers(&BTreeMap::new(), 1000);
+        assert_eq!(retention.held_for_receivers(0), None);
     }
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::cluster::{Cluster, eventually, quick};
-use crate::meta::raft::Pressure;
+use crate::meta::raft::{Pressure, Room};
 use crate::settings::RaftSettings;
 
 /// Appends entries, and leaves time to purge them.
@@ -45,17 +45,17 @@ async fn only_a_full_disk_purges_what_a_member_lacks() {
     let missed = group.status().last_log;
     write(&cluster, 20).await;
 
-    for has_room in [true, false] {
+    for room in [Room::ForAll, Room::ForReceivers] {
         for _ in 0..2 {
-            group.consensus().purge_log(Pressure { spared: Some(2), has_room }).await.unwrap();
+            group.consensus().purge_log(Pressure { spared: Some(2), room }).await.unwrap();
             write(&cluster, 0).await;
         }
-        assert_eq!(group.status().purged <= missed, has_room);
+        assert_eq!(group.status().purged <= missed, room == Room::ForAll);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_transfer_is_enough_however_long_it_takes() {
+async fn one_transfer_is_enough_however_long_it_takes_and_on_a_nearly_full_disk() {
     let slow = RaftSettings { heartbeat_ms: 2000, election_min_ms: 6000, election_max_ms: 9000, ..quick() };
     let mut cluster = Cluster::three(RaftSettings { snapshot_every: 10, keep_logs: 0, ..slow }).await;
     let leader = cluster.leader().await;
@@ -68,6 +68,8 @@ async fn one_transfer_is_enough_however_long_it_takes() {
     cluster.start(behind).await;
     eventually("the installation", || async { (installed_snapshots(&cluster, behind) > 0).then_some(()) }).await;
     for _ in 0..40 {
+        let pressure = Pressure { spared: Some(2), room: Room::ForReceivers };
+        cluster.group(leader).consensus().purge_log(pressure).await.unwrap();
         write(&cluster, 1).await;
     }
     assert!(cluster.group(leader).consensus().is_sending_snapshot());
