@@ -151,6 +151,12 @@ pub trait Disk: Send + Sync + 'static {
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
     /// The sorted names in a directory; empty if the directory is missing.
     async fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
+    /// The sorted numbers that `parse` makes of a directory's names. It is cheaper than `list` for a large directory.
+    async fn list_numbers(&self, dir: &Path, parse: for<'name> fn(&'name str) -> Option<u64>) -> io::Result<Vec<u64>> {
+        let mut numbers: Vec<u64> = self.list(dir).await?.iter().filter_map(|name| parse(name)).collect();
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
     /// Creates a directory and its parents, durably.
     async fn make_folder(&self, dir: &Path) -> io::Result<()>;
     /// Renames a file over another, durably.

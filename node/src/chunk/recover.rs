@@ -108,8 +108,7 @@ impl Recovery<'_> {
 
     /// The numbers of the segment files, in order.
     async fn list(self, state: &mut State) -> Result<Vec<u64>, OpenError> {
-        let names = self.disk.list(self.segments).await.map_err(failed("list segments"))?;
-        let numbers: Vec<u64> = names.iter().filter_map(|name| segment::number(name)).collect();
+        let numbers = self.disk.list_numbers(self.segments, segment::number).await.map_err(failed("list segments"))?;
         state.next_number = state.next_number.max(numbers.last().map_or(0, |last| last + 1));
         Ok(numbers)
     }

@@ -3,7 +3,7 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -82,24 +82,12 @@ impl Disk for RealDisk {
 
     async fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let dir = within(&self.root, dir)?;
-        blocking(move || {
-            let mut names = Vec::new();
-            let entries = match std::fs::read_dir(&dir) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(names),
-                entries => entries.map_err(|error| named(&dir, error))?,
-            };
-            for entry in entries {
-                // Weft creates only UTF-8 names.
-                if let Ok(name) = entry?.file_name().into_string()
-                    && !name.ends_with(TEMP_SUFFIX)
-                {
-                    names.push(name);
-                }
-            }
-            names.sort_unstable();
-            Ok(names)
-        })
-        .await
+        blocking(move || list_parsed(&dir, |name| Some(name.to_owned()))).await
+    }
+
+    async fn list_numbers(&self, dir: &Path, parse: for<'name> fn(&'name str) -> Option<u64>) -> io::Result<Vec<u64>> {
+        let dir = within(&self.root, dir)?;
+        blocking(move || list_parsed(&dir, parse)).await
     }
 
     async fn make_folder(&self, dir: &Path) -> io::Result<()> {
@@ -172,6 +160,30 @@ impl Disk for RealDisk {
         let created = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         Ok(Some(created.map_or_else(|| format!("inode {}", file.ino()), |since| since.as_nanos().to_string())))
     }
+}
+
+/// What `parse` makes of a directory's names, sorted. `read_dir` would allocate twice for each name.
+fn list_parsed<T: Ord>(dir: &Path, parse: fn(&str) -> Option<T>) -> io::Result<Vec<T>> {
+    let opened = match OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        opened => opened.map_err(|error| named(dir, error))?,
+    };
+
+    let mut buffer = Vec::with_capacity(32 << 10);
+    let mut entries = rustix::fs::RawDir::new(opened, buffer.spare_capacity_mut());
+    let mut parsed = Vec::new();
+    while let Some(entry) = entries.next() {
+        // Weft creates only UTF-8 names.
+        if let Ok(name) = entry?.file_name().to_str()
+            && !matches!(name, "." | "..")
+            && !name.ends_with(TEMP_SUFFIX)
+            && let Some(value) = parse(name)
+        {
+            parsed.push(value);
+        }
+    }
+    parsed.sort_unstable();
+    Ok(parsed)
 }
 
 /// Runs a call on tokio's blocking pool.
