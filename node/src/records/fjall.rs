@@ -21,7 +21,7 @@ use self::snapshot::PinnedSnapshot;
 use super::cache::CachedStore;
 use super::checksums::{seal, unseal};
 use super::fjall_compaction::Compactors;
-use super::fjall_journal::{self, CHECKPOINT_KEY, Checkpoint, LINK_KEY, Link, Needed};
+use super::fjall_journal::{self, CHECKPOINT_KEY, Checkpoint, LINK_KEY, Link};
 use super::write_buffer::{Gate, WriteBuffer};
 use super::{OpenError, RecordStore, RecordStores, blocking, fjall_manifest, guarded, quarantine};
 
@@ -41,7 +41,7 @@ const MIN_INGESTED_BYTES: usize = 256 << 10;
 const MANY_REMOVED: u64 = if cfg!(test) { 1000 } else { 50_000 };
 const PART_REMOVED: u64 = 4;
 /// A previous instance in this process may take a moment to close its files.
-const LOCK_TRIES: usize = 40;
+const LOCK_TRIES: usize = 200;
 const LOCK_WAIT: Duration = Duration::from_millis(50);
 /// If a flush has not happened after this long, fjall's worker is busy compacting.
 const BUSY_TRIES: usize = 50;
@@ -63,7 +63,6 @@ struct Db {
     compactors: Compactors,
     database: Database,
     path: PathBuf,
-    needed: Needed,
     /// fjall blocks the writes of all keyspaces while it syncs its journal, and for the 7 to 21 flushes with which it
     /// creates or deletes a keyspace.
     gate: Gate,
@@ -81,7 +80,19 @@ impl Db {
     fn persist(&self) -> Result<(), ViewError> {
         self.sync_journals().map_err(|error| ViewError(format!("sync the record store's journals: {error}")))?;
         let _closed = self.gate.write();
-        self.database.persist(PersistMode::SyncData).map_err(error("persist"))
+        self.database.persist(PersistMode::SyncData).map_err(self.write_error("persist"))
+    }
+
+    /// fjall tells the cause only to the write that failed first, which may be another group's, or its own worker's.
+    fn write_error(&self, doing: &str) -> impl FnOnce(fjall::Error) -> ViewError {
+        move |failure| match failure {
+            fjall::Error::Poisoned => {
+                let is_full = rustix::fs::statvfs(&self.path).is_ok_and(|disk| disk.f_bavail == 0);
+                let cause = if is_full { "No space left on device" } else { "see the node's log for the cause" };
+                ViewError(format!("{doing}: an earlier write has failed: {cause}"))
+            }
+            failure => error(doing)(failure),
+        }
     }
 
     fn sync_journals(&self) -> std::io::Result<()> {
@@ -154,32 +165,35 @@ fn database(stores: &FjallRecords, path: &Path) -> Result<Arc<Db>, OpenError> {
         db.database.persist(PersistMode::Buffer).map_err(|_| OpenError::Poisoned)?;
         return Ok(db);
     }
-    fjall_manifest::verify(path)?;
-    let needed = fjall_journal::prepare(path)?;
 
     let mut tries = 0;
     let db = loop {
-        let opened = guarded(|| {
-            Database::builder(path)
-                .cache_size(stores.cache_bytes)
-                .max_journaling_size(JOURNAL_BYTES)
-                .manual_journal_persist(true)
-                .worker_threads(1)
-                .open()
-        })
-        .map_err(OpenError::corrupt)?;
-        match opened {
-            Err(fjall::Error::Locked) if tries < LOCK_TRIES => {
+        match open_database(path, stores.cache_bytes) {
+            Err(error) if error == OpenError::locked() && tries < LOCK_TRIES => {
                 tries += 1;
                 std::thread::sleep(LOCK_WAIT);
             }
-            opened => break opened.map_err(open_error("open the database"))?,
+            opened => break opened?,
         }
     };
     let compactors = Compactors::for_cores(stores.cores);
-    let db = Arc::new(Db { compactors, database: db, path: path.to_path_buf(), needed, gate: Gate::default() });
+    let db = Arc::new(Db { compactors, database: db, path: path.to_path_buf(), gate: Gate::default() });
     open.insert(path.to_path_buf(), Arc::downgrade(&db));
     Ok(db)
+}
+
+fn open_database(path: &Path, cache_bytes: u64) -> Result<Database, OpenError> {
+    fjall_manifest::verify(path)?;
+    let next_seqno = fjall_journal::prepare(path)?;
+
+    let builder = Database::builder(path).cache_size(cache_bytes).max_journaling_size(JOURNAL_BYTES);
+    let opened = guarded(|| builder.manual_journal_persist(true).worker_threads(1).open());
+    let database = opened.map_err(OpenError::corrupt)?.map_err(open_error("open the database"))?;
+
+    // fjall counts on from the records alone. It also reuses the id of a deleted keyspace, whose deletion would then
+    // seem the later event, and take the new keyspace with it.
+    database.supervisor.seqno.fetch_max(next_seqno);
+    Ok(database)
 }
 
 fn keyspace(db: &Db, group: GroupId) -> Result<Keyspace, OpenError> {
@@ -195,11 +209,8 @@ fn delete_keyspace(db: &Db, group: GroupId) -> Result<(), ViewError> {
     guarded(|| db.database.delete_keyspace(keyspace))?.map_err(error("delete a keyspace"))
 }
 
-/// Checks that the tables have all that the journal lacks, and reads the first `limit` records.
+/// Checks that the tables are as new as their checkpoint, and reads the first `limit` records.
 fn verify(db: &Db, keyspace: &Keyspace, limit: usize) -> Result<(), OpenError> {
-    if keyspace.tree.get_highest_persisted_seqno() < db.needed.get(&keyspace.id()).copied() {
-        return Err(OpenError::Corrupt("a part of the journal is missing".into()));
-    }
     if let Some(checkpoint) = keyspace.get(CHECKPOINT_KEY).map_err(open_error("read the checkpoint"))? {
         let below = Checkpoint::decode(&checkpoint).map_or(u64::MAX, |checkpoint| checkpoint.below);
         if keyspace.tree.get_highest_persisted_seqno() < Some(below) {
@@ -299,7 +310,7 @@ impl FjallStore {
 
     /// Flushes the memtable to a table. Writes a sentinel first, because the memtable must not be empty.
     fn flush(&self) -> Result<(), ViewError> {
-        self.keyspace.insert(SENTINEL_KEY, []).map_err(error("write"))?;
+        self.keyspace.insert(SENTINEL_KEY, []).map_err(self.db.write_error("write"))?;
         self.keyspace.rotate_memtable_and_wait().map_err(error("flush"))
     }
 
@@ -423,7 +434,7 @@ impl RecordStore for FjallStore {
         let mut last_link = self.last_link.lock();
         let link = Link { own: self.db.database.seqno(), previous: *last_link };
         batch.insert(&self.keyspace, LINK_KEY, link.encode());
-        batch.commit().map_err(error("write"))?;
+        batch.commit().map_err(self.db.write_error("write"))?;
         *last_link = link.own;
         drop(last_link);
 

@@ -11,6 +11,7 @@
 //! - A checkpoint counts only if the tables are as new as it says. It stays, and the store checks it too.
 
 mod gaps;
+mod tables;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,7 +22,7 @@ use std::path::{Path, PathBuf};
 use bytes::Buf;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub(super) use self::gaps::{LINK_KEY, Link, Needed};
+pub(super) use self::gaps::{LINK_KEY, Link};
 use super::OpenError;
 
 /// The key of a keyspace's checkpoint, which no scan reaches.
@@ -87,21 +88,24 @@ struct Batch {
     is_flushed: bool,
 }
 
-/// Does nothing to a database that is absent, in use, or of another format.
+/// Returns the least sequence number for new writes. Does nothing to a database that is absent or of another format.
 ///
 /// # Errors
-/// The journals have a gap or cannot be read, or a replaced one may not be durable. The database must not be opened.
-pub(super) fn prepare(database: &Path) -> Result<Needed, OpenError> {
-    let Ok(lock) = File::open(database.join("lock")) else { return Ok(Needed::new()) };
-    if !fs::read(database.join("version")).is_ok_and(|version| version == MAGIC) || lock.try_lock().is_err() {
-        return Ok(Needed::new());
+/// The database is in use; the journals have a gap or cannot be read; a replaced one may not be durable. The database
+/// must not be opened.
+pub(super) fn prepare(database: &Path) -> Result<u64, OpenError> {
+    let Ok(lock) = File::open(database.join("lock")) else { return Ok(0) };
+    if !fs::read(database.join("version")).is_ok_and(|version| version == MAGIC) {
+        return Ok(0);
     }
+    lock.try_lock().map_err(|_| OpenError::locked())?;
 
     let unavailable = |error| OpenError::Unavailable(format!("prepare the journals: {error}"));
     let prepared = read_journals(database).map_err(unavailable).and_then(|journals| {
         let needed = gaps::check(database, &journals).map_err(OpenError::Corrupt)?;
+        let next_seqno = tables::check(database, &needed)?;
         trim(database, journals).map_err(unavailable)?;
-        Ok(needed)
+        Ok(next_seqno)
     });
     lock.unlock().map_err(unavailable)?;
     prepared

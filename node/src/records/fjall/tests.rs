@@ -162,8 +162,34 @@ async fn a_gap_in_the_journals_is_corrupt() {
         fs::write(&first, &intact[..kept]).unwrap();
         assert!(is_corrupt().await, "{kept} bytes of the older journal");
     }
+
+    // fjall flushes a sealed journal as it opens, whichever group has asked.
+    fs::write(dir.path().join("2.jnl"), []).unwrap();
+    assert!(matches!(count(dir.path(), 2).await, Err(OpenError::Corrupt(_))));
+    assert!(is_corrupt().await);
+
     fs::write(&first, &intact[..batch]).unwrap();
     assert_eq!(count(dir.path(), 1).await, Ok(103));
+}
+
+#[tokio::test]
+async fn a_group_outlasts_the_deletion_of_an_earlier_keyspace_with_its_id() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = stores();
+    let kept = first.open(dir.path(), GroupId(1)).await.unwrap();
+    first.wipe(dir.path(), GroupId(2)).await.unwrap();
+    drop(kept);
+
+    let store = stores().open(dir.path(), GroupId(3)).await.unwrap();
+    store.write(&change(0)).unwrap();
+    store.persist_blocking().unwrap();
+    drop(store);
+
+    // These make fjall compact its list of keyspaces.
+    for group in 4..7 {
+        assert_eq!(count(dir.path(), group).await, Ok(0));
+    }
+    assert_eq!(count(dir.path(), 3).await, Ok(1));
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ pub(in crate::records) const LINK_KEY: [u8; 67] = [0xff; 67];
 const MAX_SEQNO: u64 = 1 << 62;
 
 /// For each keyspace, a sequence number that its tables must have reached.
-pub(in crate::records) type Needed = BTreeMap<u64, u64>;
+pub(super) type Needed = BTreeMap<u64, u64>;
 
 /// The database's sequence number just before this batch, and before the previous one or 0.
 #[derive(Clone, Copy)]
