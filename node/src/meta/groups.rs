@@ -57,6 +57,8 @@ const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial and maximum backoff before a failed replica is reopened.
 const MIN_REOPEN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_REOPEN_BACKOFF: Duration = Duration::from_secs(8);
+/// Corrupt records that were left in place hardly get better, and each attempt may read them all.
+const MAX_CORRUPT_BACKOFF: Duration = Duration::from_secs(3600);
 
 /// The result of creating a replica, for all requests that wait for it.
 type Creation = Shared<oneshot::Receiver<Result<(), String>>>;
@@ -80,8 +82,8 @@ pub struct Groups {
     log: RwLock<Arc<SegmentLog>>,
     /// When a heartbeat first found the log failed.
     log_failed_since: Mutex<Option<Instant>>,
-    /// The error of each group whose records cannot be written or opened. Cleared when they work again.
-    records_failed: Mutex<BTreeMap<GroupId, String>>,
+    /// The error of each group whose records cannot be written or opened, oldest first. Cleared when they work again.
+    records_failed: Mutex<Vec<(GroupId, String)>>,
     /// Number of logs discarded before the current one.
     lost_logs: AtomicU32,
     /// Number of times records were discarded for rebuilding since the node started.
@@ -351,16 +353,19 @@ impl Groups {
 
     /// The error that made the record store fail, if any. The store is reopened until it works.
     pub fn records_failed(&self) -> Option<String> {
-        self.records_failed.lock().values().next().cloned()
+        self.records_failed.lock().first().map(|(_, why)| why.clone())
     }
 
     /// Keeps the first cause, because later failures follow from it.
     fn note_records_failed(&self, id: GroupId, why: String) {
-        self.records_failed.lock().entry(id).or_insert(why);
+        let mut failed = self.records_failed.lock();
+        if failed.iter().all(|(group, _)| *group != id) {
+            failed.push((id, why));
+        }
     }
 
     pub(super) fn note_records_work(&self, id: GroupId) {
-        self.records_failed.lock().remove(&id);
+        self.records_failed.lock().retain(|(group, _)| *group != id);
     }
 
     /// Milliseconds since the log failed, or 0 if it works. Called for each heartbeat.
@@ -516,7 +521,7 @@ impl Groups {
     fn sole_copy(&self, opening: GroupId) -> io::Result<Option<GroupId>> {
         let map = self.map.get();
         let log = self.log.read().clone();
-        for id in map.groups.iter().map(|group| group.id).chain([opening]) {
+        for id in std::iter::once(opening).chain(map.groups.iter().map(|group| group.id)) {
             let Some(voters) = raft::voters_at_purge(&log.group(id))? else { continue };
             let listed = map.groups.iter().filter(|group| group.id == id).flat_map(|group| &group.replicas);
             if voters.iter().chain(listed).all(|holder| holder.node == self.identity.node) {
@@ -614,11 +619,11 @@ fn supervise(node: Weak<Groups>, group: Arc<Group>) -> BoxFuture<'static, ()> {
             tracing::error!(group = %group.id(), why, ?pause, "the replica stopped; reopening it");
             tokio::time::sleep(pause).await;
             let Some(groups) = node.upgrade() else { return };
-            match groups.reopen(&group).await {
-                Ok(()) => return,
-                Err(error) => tracing::error!(group = %group.id(), %error, "failed to reopen the replica"),
-            }
-            pause = (pause * 2).min(MAX_REOPEN_BACKOFF);
+            let Err(error) = groups.reopen(&group).await else { return };
+            tracing::error!(group = %group.id(), %error, "failed to reopen the replica");
+
+            let is_corrupt = matches!(error.downcast(), Ok(OpenError::Corrupt(_)));
+            pause = (pause * 2).min(if is_corrupt { MAX_CORRUPT_BACKOFF } else { MAX_REOPEN_BACKOFF });
         }
     })
 }

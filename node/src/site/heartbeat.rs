@@ -366,7 +366,7 @@ impl crate::http::Pages for NodeState {
 
     fn health(&self) -> Result<String, String> {
         if let Some(why) = self.groups.as_ref().and_then(|groups| groups.records_failed()) {
-            return Err(format!("the metadata records cannot be written: {why}"));
+            return Err(format!("the metadata records cannot be written or read: {why}"));
         }
         if self.map.get().version == 0 {
             return Err("no cluster map yet: no other node has responded".into());
