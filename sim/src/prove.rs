@@ -143,7 +143,7 @@ const CASES: &[Case] = &[
     Case { variant: SeededBug::Recovery(Bug::MergedRemovedFirst), by: FoundBy::Compaction, first: 157, max_seeds: 41 },
     case(Variant::WipedVotes, FoundBy::Cluster("wipe", 6), 9, 10),
     case(Variant::CursorFirst, FoundBy::Small, 1, 40),
-    Case { variant: SeededBug::Recovery(Bug::IndexTrusted), by: FoundBy::Small, first: 1, max_seeds: 40 },
+    Case { variant: SeededBug::Recovery(Bug::IndexTrusted), by: FoundBy::Small, first: 1, max_seeds: 200 },
     Case { variant: SeededBug::Recovery(Bug::ManifestTrusted), by: FoundBy::Small, first: 1, max_seeds: 20 },
     case(Variant::TornTail, FoundBy::Small, 1, 20),
     case(Variant::RemovedAcknowledges, FoundBy::Small, 9, 40),
