@@ -25,7 +25,7 @@ pub(super) async fn recover(
     stamp: u64,
 ) -> Result<Recovered, OpenError> {
     let listed = store.list(&mut state).await?;
-    let (to_read, mut unconfirmed) = compare_listing(&state, &listed);
+    let Comparison { to_read, mut unconfirmed, with_tombstones } = compare_listing(&state, &listed);
     if to_read.len() > MAX_FILES {
         return Err(contradiction(format!("it does not cover {} segment files", to_read.len())));
     }
@@ -55,7 +55,7 @@ pub(super) async fn recover(
     segments.sort_by_key(|segment| segment.header.sequence);
 
     let tables = read_records(store, &*index, &mut segments, &mut state).await?;
-    let others = with_tombstones_for(&state, &segments);
+    let others = with_tombstones_for(&state, &with_tombstones, &segments);
     let mut deleted = Deleted::new();
     for table in &tables {
         note_dead(&state, table, &mut deleted);
@@ -91,21 +91,31 @@ fn contradiction(why: String) -> OpenError {
     IndexError(why).into()
 }
 
-/// Returns the files to read, and the manifest's segments that are among them or missing.
-fn compare_listing(state: &State, listed: &[u64]) -> (Vec<u64>, BTreeSet<u64>) {
-    let mut to_read = Vec::new();
-    let mut unconfirmed = BTreeSet::new();
+/// The result of one pass over the manifest's segments, which is a large part of a start.
+#[derive(Default)]
+struct Comparison {
+    to_read: Vec<u64>,
+    /// The manifest's segments that are to be read, or missing.
+    unconfirmed: BTreeSet<u64>,
+    with_tombstones: Vec<SegmentHeader>,
+}
+
+fn compare_listing(state: &State, listed: &[u64]) -> Comparison {
+    let mut found = Comparison::default();
     let mut listed = listed.iter().copied().peekable();
     for (number, known) in &state.segments {
-        to_read.extend(std::iter::from_fn(|| listed.next_if(|file| file < number)));
+        found.to_read.extend(std::iter::from_fn(|| listed.next_if(|file| file < number)));
         let file = listed.next_if_eq(number);
         if file.is_none() || !known.sealed || known.condemned || state.damaged.contains(number) {
-            to_read.extend(file);
-            unconfirmed.insert(*number);
+            found.to_read.extend(file);
+            found.unconfirmed.insert(*number);
+        }
+        if !known.tombstone_targets.is_empty() {
+            found.with_tombstones.push(known.header);
         }
     }
-    to_read.extend(listed);
-    (to_read, unconfirmed)
+    found.to_read.extend(listed);
+    found
 }
 
 /// Drops a segment that is no longer on disk, unless it may have had records that are needed.
@@ -157,13 +167,14 @@ async fn read_records(
 }
 
 /// The other segments that have tombstones for `segments`, whose replay would otherwise resurrect chunks.
-fn with_tombstones_for(state: &State, segments: &[Segment]) -> Vec<SegmentHeader> {
+fn with_tombstones_for(state: &State, candidates: &[SegmentHeader], segments: &[Segment]) -> Vec<SegmentHeader> {
     let identity = |header: &SegmentHeader| (header.instance.segment, header.instance.generation);
     let replayed: BTreeSet<(u64, u64)> = segments.iter().map(|segment| identity(&segment.header)).collect();
     let oldest = segments.first().map_or(u64::MAX, |segment| segment.header.sequence);
 
-    let later = state.segments.values().filter(|known| known.header.sequence > oldest);
-    let needed = later.filter(|known| !known.tombstone_targets.is_disjoint(&replayed));
+    let later = candidates.iter().filter(|header| header.sequence > oldest);
+    let remaining = later.filter_map(|header| state.segments.get(&header.instance.segment));
+    let needed = remaining.filter(|known| !known.tombstone_targets.is_disjoint(&replayed));
     needed.map(|known| known.header).filter(|header| !replayed.contains(&identity(header))).collect()
 }
 
