@@ -23,7 +23,7 @@ use bytes::Buf;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(super) use self::gaps::{LINK_KEY, Link};
-use super::OpenError;
+use super::{OpenError, guarded};
 
 /// The key of a keyspace's checkpoint, which no scan reaches.
 pub(super) const CHECKPOINT_KEY: [u8; 66] = [0xff; 66];
@@ -94,16 +94,19 @@ struct Batch {
 /// The database is in use; the journals have a gap or cannot be read; a replaced one may not be durable. The database
 /// must not be opened.
 pub(super) fn prepare(database: &Path) -> Result<u64, OpenError> {
-    let Ok(lock) = File::open(database.join("lock")) else { return Ok(0) };
-    if !fs::read(database.join("version")).is_ok_and(|version| version == MAGIC) {
-        return Ok(0);
+    match fs::read(database.join("version")) {
+        Ok(version) if version == MAGIC => {}
+        // fjall would create a new database over this one.
+        Err(error) if keyspace_dir(database, 0).exists() => return Err(OpenError::of_io("read `version`", &error)),
+        _ => return Ok(0),
     }
+    let lock = File::open(database.join("lock")).map_err(|error| OpenError::of_io("open `lock`", &error))?;
     lock.try_lock().map_err(|_| OpenError::locked())?;
 
     let unavailable = |error| OpenError::Unavailable(format!("prepare the journals: {error}"));
     let prepared = read_journals(database).map_err(unavailable).and_then(|journals| {
         let needed = gaps::check(database, &journals).map_err(OpenError::Corrupt)?;
-        let next_seqno = tables::check(database, &needed)?;
+        let next_seqno = guarded(|| tables::check(database, &needed)).map_err(OpenError::corrupt)??;
         trim(database, journals).map_err(unavailable)?;
         Ok(next_seqno)
     });

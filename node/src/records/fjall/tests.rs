@@ -173,6 +173,21 @@ async fn a_gap_in_the_journals_is_corrupt() {
 }
 
 #[tokio::test]
+async fn a_missing_file_is_reported_and_can_be_put_back() {
+    let [dir, aside] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    write_with_checkpoint(dir.path());
+    let saved = aside.path().join("saved");
+
+    for name in ["keyspaces/0/current", "keyspaces/1/current", "keyspaces/2/current", "keyspaces/0", "version", "lock"]
+    {
+        fs::rename(dir.path().join(name), &saved).unwrap();
+        assert!(matches!(count(dir.path(), 1).await, Err(OpenError::Corrupt(_))), "{name}");
+        fs::rename(&saved, dir.path().join(name)).unwrap();
+        assert_eq!([count(dir.path(), 1).await, count(dir.path(), 2).await], [Ok(103), Ok(2)], "{name}");
+    }
+}
+
+#[tokio::test]
 async fn a_group_outlasts_the_deletion_of_an_earlier_keyspace_with_its_id() {
     let dir = tempfile::tempdir().unwrap();
     let first = stores();
