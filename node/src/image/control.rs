@@ -1,5 +1,7 @@
 //! The requests that start and end an import, on the leader of the system group.
 
+use std::collections::BTreeMap;
+
 use weft_core::ids::{GroupId, SiteId, SpaceId};
 use weft_core::image::handover::{Claim, Role, Takeover};
 use weft_core::image::import::{self, Import, Phase, Supplier};
@@ -212,8 +214,8 @@ impl Images {
         Layout::plan_with_owners(image, &here, &self.copier.map.get(), pending, owners)
     }
 
-    /// [`Images::plan`], after adding the groups that new `owners` need. If that is impossible they share groups, because
-    /// a copy of the data matters more.
+    /// [`Images::plan`], after adding a group for each new owner, so that none is taken from the other spaces. If that
+    /// is impossible they share groups, because a copy of the data matters more.
     async fn plan_and_add_groups(
         &self,
         system: &Group,
@@ -221,26 +223,29 @@ impl Images {
         pending: &[(SpaceId, GroupId)],
         owners: &[SpaceId],
     ) -> Result<Layout, Refusal> {
-        loop {
-            let layout = self.plan(system, image, pending, owners).await?;
-            let map = self.copier.map.get();
-            let is_new = |space| {
-                map.volumes.iter().all(|volume| volume.space != space)
-                    && pending.iter().all(|(known, _)| *known != space)
-            };
-            let Some(space) = owners.iter().find(|space| is_new(**space) && layout.shares_group(**space)) else {
-                return Ok(layout);
-            };
+        let mut layout = self.plan(system, image, pending, owners).await?;
+        let mut new: BTreeMap<SpaceId, GroupId> = layout.pending(&self.copier.map.get(), &[]).into_iter().collect();
+        for (space, _) in pending {
+            new.remove(space);
+        }
 
+        for _ in owners.iter().filter(|space| new.contains_key(space)) {
+            if !new.keys().any(|space| layout.shares_group(*space)) {
+                break;
+            }
             match self.copier.site.leader.add_group(system).await {
                 Err(Refusal::NoSpace { why } | Refusal::Invalid { why }) => {
-                    let volume = image.volumes.iter().find(|volume| volume.space == *space).map(|volume| &volume.name);
-                    tracing::warn!(volume, why, "a volume that had its own metadata group must share one here");
-                    return Ok(layout);
+                    tracing::warn!(
+                        why,
+                        "cannot add a metadata group for a volume that had its own; volumes will share"
+                    );
+                    break;
                 }
                 added => added?,
             }
+            layout = self.plan(system, image, pending, owners).await?;
         }
+        Ok(layout)
     }
 
     /// Fixes where the spaces of an image go, and has all groups begin a round.

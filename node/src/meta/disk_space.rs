@@ -67,7 +67,7 @@ impl DiskSpace {
     }
 
     /// The log of lagging members never takes the space that new chunks need. That of a snapshot's receiver may, until
-    /// the disk is critically full: then another node leads, or the group stops growing.
+    /// the disk is critically full: the status then says so, and a node with space takes the lead.
     fn room(&self, space: &Space, segment_bytes: u64) -> Room {
         if space.free_bytes >= self.reserve + space.total_bytes / 32 + 4 * segment_bytes {
             Room::ForAll

@@ -137,7 +137,10 @@ struct Pair {
 
 impl Pair {
     async fn start() -> Pair {
-        let source = Cluster::start("source").boxed_local().await;
+        Pair::of(Cluster::start("source").boxed_local().await).boxed_local().await
+    }
+
+    async fn of(source: Cluster) -> Pair {
         let standby = Cluster::start("standby").boxed_local().await;
 
         let of_source = source.client.trust_bundle().await.unwrap();
@@ -313,4 +316,15 @@ async fn a_volume_keeps_its_own_group_on_a_standby() {
     let fs = Fs::new(pair.standby.client.clone(), Cred::root());
     assert_eq!(fs.read(&path).await.unwrap(), data);
     assert!(fs.create_dir("/large/new").await.is_err(), "the new group is read-only too");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_volume_with_its_own_group_takes_none_from_the_others() {
+    let source = Cluster::start("source").boxed_local().await;
+    source.client.create_volume("plain", 1, None).boxed_local().await.unwrap();
+    source.client.create_volume_in_own_group(0, "large", 1, None).boxed_local().await.unwrap();
+
+    let pair = Pair::of(source).boxed_local().await;
+    let groups: BTreeSet<_> = pair.standby.client.volumes().await.unwrap().iter().map(|volume| volume.group).collect();
+    assert_eq!(groups.len(), 3);
 }
