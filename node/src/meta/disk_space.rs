@@ -70,11 +70,11 @@ impl DiskSpace {
     /// the disk is critically full: the status then says so, and a node with space takes the lead.
     fn room(&self, space: &Space, segment_bytes: u64) -> Room {
         if space.free_bytes >= self.reserve + space.total_bytes / 32 + 4 * segment_bytes {
-            Room::ForAll
+            Room::Ample
         } else if !self.is_packed() && space.free_bytes >= self.floor() + 2 * segment_bytes {
-            Room::ForReceivers
+            Room::Scarce
         } else {
-            Room::ForNone
+            Room::Exhausted
         }
     }
 
@@ -115,8 +115,8 @@ async fn pressure(groups: &Groups) -> Pressure {
     let segment_bytes = u64::from(groups.settings().segment_mib) << 20;
     let room = match groups.disk().space().await {
         Ok(space) => groups.disk_space().room(&space, segment_bytes),
-        Err(_) if groups.is_packed() => Room::ForNone,
-        Err(_) => Room::ForAll,
+        Err(_) if groups.is_packed() => Room::Exhausted,
+        Err(_) => Room::Ample,
     };
     Pressure { spared, room }
 }

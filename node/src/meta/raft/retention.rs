@@ -36,13 +36,13 @@ pub(crate) struct Pressure {
     pub(crate) room: Room,
 }
 
-/// For which other members the disk has space to keep entries.
+/// The space for entries that other members lack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Room {
-    ForAll,
-    /// For those that get a snapshot, which would otherwise never catch up.
-    ForReceivers,
-    ForNone,
+    Ample,
+    /// Only for those that get a snapshot, which would otherwise never catch up.
+    Scarce,
+    Exhausted,
 }
 
 /// The state of one replica's retention.
@@ -137,10 +137,10 @@ impl Consensus {
         let mut upto = snapshot.saturating_sub(kept);
         if upto >= purged + min_batch {
             upto = upto.min(match (pressure.room, held) {
-                (Room::ForAll, Some(held)) => held,
-                (Room::ForAll, None) => self.held_as_follower(purged).await,
-                (Room::ForReceivers, _) => self.network.retention.held_for_receivers(purged).unwrap_or(u64::MAX),
-                (Room::ForNone, _) => u64::MAX,
+                (Room::Ample, Some(held)) => held,
+                (Room::Ample, None) => self.held_as_follower(purged).await,
+                (Room::Scarce, _) => self.network.retention.held_for_receivers(purged).unwrap_or(u64::MAX),
+                (Room::Exhausted, _) => u64::MAX,
             });
         }
         if upto < purged + min_batch {

@@ -45,12 +45,12 @@ async fn only_a_full_disk_purges_what_a_member_lacks() {
     let missed = group.status().last_log;
     write(&cluster, 20).await;
 
-    for room in [Room::ForAll, Room::ForReceivers] {
+    for room in [Room::Ample, Room::Scarce] {
         for _ in 0..2 {
             group.consensus().purge_log(Pressure { spared: Some(2), room }).await.unwrap();
             write(&cluster, 0).await;
         }
-        assert_eq!(group.status().purged <= missed, room == Room::ForAll);
+        assert_eq!(group.status().purged <= missed, room == Room::Ample);
     }
 }
 
@@ -68,7 +68,7 @@ async fn one_transfer_is_enough_however_long_it_takes_and_on_a_nearly_full_disk(
     cluster.start(behind).await;
     eventually("the installation", || async { (installed_snapshots(&cluster, behind) > 0).then_some(()) }).await;
     for _ in 0..40 {
-        let pressure = Pressure { spared: Some(2), room: Room::ForReceivers };
+        let pressure = Pressure { spared: Some(2), room: Room::Scarce };
         cluster.group(leader).consensus().purge_log(pressure).await.unwrap();
         write(&cluster, 1).await;
     }
