@@ -182,7 +182,8 @@ fn a_former_source_stores_its_lost_objects_again_and_takes_over_only_with_them()
     wait_for("the stall", || has_finding(&home, "standby_stalled"));
     here.fails("weft site switchover standby", "cannot check its own data");
 
-    here.run("mv elsewhere store");
+    // The other site tiers to the same store, and an upload under way creates the directory again.
+    here.run("rm -rf store; mv -T elsewhere store");
     wait_for("the move back", || succeeds(&here, "weft site switchover standby"));
     here.run("weft cat /v/file | cmp - file; weft fsck --deep");
 }
