@@ -35,6 +35,7 @@ struct Inner {
     fail_flushes: bool,
     /// The offset at which reads of any file fail.
     unreadable: Option<u64>,
+    free_bytes: Option<u64>,
 }
 
 struct File {
@@ -140,6 +141,12 @@ impl MemDisk {
     /// it, no later flush makes it durable, and a crash loses it.
     pub fn fail_flushes(&self, fail: bool) {
         self.inner.lock().fail_flushes = fail;
+    }
+
+    /// Sets the free space that the disk reports. Writes still succeed.
+    #[cfg(test)]
+    pub(crate) fn set_free_bytes(&self, bytes: u64) {
+        self.inner.lock().free_bytes = Some(bytes);
     }
 
     /// Makes reads that include `offset` fail, or succeed again with `None`.
@@ -273,7 +280,7 @@ impl Disk for MemDisk {
     }
 
     async fn space(&self) -> io::Result<Space> {
-        Ok(Space { total_bytes: 1 << 40, free_bytes: 1 << 39 })
+        Ok(Space { total_bytes: 1 << 40, free_bytes: self.inner.lock().free_bytes.unwrap_or(1 << 39) })
     }
 }
 

@@ -6,6 +6,9 @@
 //! and reports its state to the cluster. If no quorum of a group's voters has free space, the leader rejects mutations
 //! that would grow the records, and recalls the write leases under which mounts create files locally. Deletions,
 //! truncations and their follow-up steps continue.
+//!
+//! A replica that gets a snapshot needs the log from there on, or it would get one after another. A leader that has no
+//! space for more of that log also rejects changes in place, until the replica has caught up.
 
 use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,11 +16,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use weft_core::entry::Caller;
 use weft_core::ids::{NodeId, ReplicaId};
-use weft_core::machine;
 use weft_core::namespace::lease::{self, LeaseInfo, Requester};
-use weft_core::namespace::outcome::Outcome;
+use weft_core::namespace::op::Op;
 use weft_core::refusal::Refusal;
 use weft_core::site::NodeStatus;
 
@@ -43,12 +44,14 @@ const RETAINED_WHEN_OVERSIZED: u64 = 256;
 pub(super) struct DiskSpace {
     reserve: u64,
     packed: AtomicBool,
+    /// The room is [`Room::Tight`] or less.
+    tight: AtomicBool,
 }
 
 impl DiskSpace {
     /// Starts as not full. `reserve` is the number of bytes that chunks leave free.
     pub(super) fn new(reserve: u64) -> DiskSpace {
-        DiskSpace { reserve, packed: AtomicBool::new(false) }
+        DiskSpace { reserve, packed: AtomicBool::new(false), tight: AtomicBool::new(false) }
     }
 
     pub(super) fn is_packed(&self) -> bool {
@@ -66,13 +69,15 @@ impl DiskSpace {
         packed
     }
 
-    /// The log of lagging members never takes the space that new chunks need. That of a snapshot's receiver may, until
-    /// the disk is critically full: the status then says so, and a node with space takes the lead.
+    /// The log of lagging members never takes the space that new chunks need. That of a snapshot's receiver may, but it
+    /// stops growing before the disk is critically full, when another leader would start the transfer again.
     fn room(&self, space: &Space, segment_bytes: u64) -> Room {
         if space.free_bytes >= self.reserve + space.total_bytes / 32 + 4 * segment_bytes {
             Room::Ample
-        } else if !self.is_packed() && space.free_bytes >= self.floor() + 2 * segment_bytes {
+        } else if !self.is_packed() && space.free_bytes >= self.reserve / 2 + 3 * segment_bytes {
             Room::Scarce
+        } else if space.free_bytes >= self.floor() + 2 * segment_bytes {
+            Room::Tight
         } else {
             Room::Exhausted
         }
@@ -118,6 +123,7 @@ async fn pressure(groups: &Groups) -> Pressure {
         Err(_) if groups.is_packed() => Room::Exhausted,
         Err(_) => Room::Ample,
     };
+    groups.disk_space().tight.store(matches!(room, Room::Tight | Room::Exhausted), Ordering::Relaxed);
     Pressure { spared, room }
 }
 
@@ -144,7 +150,7 @@ pub(super) async fn run_pass(groups: &Groups) {
             if let Err(refusal) = group.transfer_lead(successor).await {
                 tracing::debug!(group = %group.id(), %refusal, "leadership transfer failed");
             }
-        } else if !may_grow(groups, &group) {
+        } else if !may_grow(groups, &group) || awaits_receiver(groups, &group) {
             recall_write_leases(&group).await;
         }
     }
@@ -172,6 +178,10 @@ fn may_grow(groups: &Groups, group: &Group) -> bool {
     map.may_grow(&group.status().voters, |node| (node == own).then_some(packed))
 }
 
+fn awaits_receiver(groups: &Groups, group: &Group) -> bool {
+    groups.disk_space().tight.load(Ordering::Relaxed) && group.consensus().has_long_backlog()
+}
+
 async fn recall_write_leases(group: &Group) {
     let leases = match group.read_local(|view| lease::write_leases(view, None)) {
         Ok(leases) => leases,
@@ -186,19 +196,26 @@ async fn recall_write_leases(group: &Group) {
     }
 }
 
-/// The reply to a request that would grow the records, if growth is not allowed. A retry of a request that was already
-/// applied gets its original reply.
-pub(super) async fn refused(
-    groups: &Groups,
-    group: &Group,
-    caller: &Caller,
-) -> Result<Option<Result<Outcome, Refusal>>, Refusal> {
-    if may_grow(groups, group) {
-        return Ok(None);
-    }
-    let before = group.read(|view| machine::answered(view, caller)).await?;
-    let why = "the metadata disks are full: only deletions are accepted".to_string();
-    Ok(Some(before.unwrap_or(Err(Refusal::NoSpace { why }))))
+/// Why there is no space for a mutation, if there is none.
+pub(super) fn shortage(groups: &Groups, group: &Group, op: &Op) -> Option<Refusal> {
+    // Unlike deletions, these can go on for ever.
+    let changes_in_place = matches!(
+        op,
+        Op::Setattr { .. }
+            | Op::Rename { .. }
+            | Op::Truncate { .. }
+            | Op::Commit(_)
+            | Op::Allocate { .. }
+            | Op::Revise { .. }
+    );
+    let why = if op.grows() && !may_grow(groups, group) {
+        "the metadata disks are full: only deletions are accepted"
+    } else if (op.grows() || changes_in_place) && awaits_receiver(groups, group) {
+        "the metadata disk is nearly full: only deletions are accepted until a replica has caught up"
+    } else {
+        return None;
+    };
+    Some(Refusal::NoSpace { why: why.into() })
 }
 
 #[cfg(test)]

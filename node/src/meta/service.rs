@@ -280,9 +280,10 @@ impl MetaService {
             with_timeout(limit, Box::pin(request.screen_locks(&group, &caller.cred, &mut parsed.op))).await?;
             events = request.change_events(&group, &caller.cred, &parsed.op);
         }
-        if parsed.op.grows()
-            && let Some(reply) = with_timeout(limit, disk_space::refused(&self.groups, &group, &caller)).await?
-        {
+        if let Some(refusal) = disk_space::shortage(&self.groups, &group, &parsed.op) {
+            // A retry of a request that was already applied gets its original reply.
+            let answered = with_timeout(limit, group.read(|view| machine::answered(view, &caller))).await?;
+            let reply = answered.unwrap_or(Err(refusal));
             note(&reply);
             return Ok(convert::apply_reply(&reply?.for_level(client_level)));
         }

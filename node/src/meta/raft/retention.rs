@@ -24,6 +24,8 @@ const BACKLOG_FACTOR: u64 = 100;
 const BACKLOG_SEGMENTS: u64 = 8;
 /// However large the group, it may lack no more than this many times `keep_logs`: each entry takes 64 bytes of memory.
 const MAX_BACKLOG_FACTOR: u64 = 400;
+/// A segment is this many times as large as a short backlog.
+const SHORT_BACKLOGS_PER_SEGMENT: u64 = 16;
 /// The receiver of a snapshot counts as any other member after this long without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,6 +44,9 @@ pub(crate) enum Room {
     Ample,
     /// Only for those that get a snapshot, which would otherwise never catch up.
     Scarce,
+    /// The same, but they must not grow: see [`Consensus::has_long_backlog`].
+    Tight,
+    /// Only for a short backlog of those that get a snapshot. The log relocates that, so it pins no segment.
     Exhausted,
 }
 
@@ -139,8 +144,9 @@ impl Consensus {
             upto = upto.min(match (pressure.room, held) {
                 (Room::Ample, Some(held)) => held,
                 (Room::Ample, None) => self.held_as_follower(purged).await,
-                (Room::Scarce, _) => self.network.retention.held_for_receivers(purged).unwrap_or(u64::MAX),
-                (Room::Exhausted, _) => u64::MAX,
+                // Twice, for the entries that are not refused.
+                (Room::Exhausted, _) if self.receivers_lack_more_than(2) => u64::MAX,
+                _ => self.network.retention.held_for_receivers(purged).unwrap_or(u64::MAX),
             });
         }
         if upto < purged + min_batch {
@@ -150,6 +156,17 @@ impl Consensus {
         // The records that a replica was opened with may not be durable.
         self.machine.persist().await.map_err(|error| Refusal::DiskFailed { why: error.to_string() })?;
         self.raft.trigger().purge_log(upto).await.map_err(stopped)
+    }
+
+    /// Whether a snapshot's receiver lacks so much that a nearly full leader must refuse changes to keep it.
+    pub(crate) fn has_long_backlog(&self) -> bool {
+        self.receivers_lack_more_than(1)
+    }
+
+    fn receivers_lack_more_than(&self, short_backlogs: u64) -> bool {
+        let retention = &self.network.retention;
+        let limit = short_backlogs * (u64::from(retention.settings.segment_mib) << 20) / SHORT_BACKLOGS_PER_SEGMENT;
+        retention.held_for_receivers(self.status().purged).is_some_and(|index| self.log.size_after(index).1 > limit)
     }
 
     /// Whether a change of leader would restart a snapshot transfer.

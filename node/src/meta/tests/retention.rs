@@ -3,7 +3,13 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use weft_core::entry::Command;
+use weft_core::ids::{Ino, VolumeId};
+use weft_core::name::Name;
+use weft_core::namespace::op::Op;
+
 use super::cluster::{Cluster, eventually, quick};
+use crate::meta::disk_space::shortage;
 use crate::meta::raft::{Pressure, Room};
 use crate::settings::RaftSettings;
 
@@ -54,8 +60,8 @@ async fn only_a_full_disk_purges_what_a_member_lacks() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn one_transfer_is_enough_however_long_it_takes_and_on_a_nearly_full_disk() {
+/// A cluster, its leader, and a member that has begun a slow installation of a snapshot.
+async fn during_transfer() -> (Cluster, usize, usize) {
     let slow = RaftSettings { heartbeat_ms: 2000, election_min_ms: 6000, election_max_ms: 9000, ..quick() };
     let mut cluster = Cluster::three(RaftSettings { snapshot_every: 10, keep_logs: 0, ..slow }).await;
     let leader = cluster.leader().await;
@@ -67,13 +73,45 @@ async fn one_transfer_is_enough_however_long_it_takes_and_on_a_nearly_full_disk(
     cluster.nodes[behind].stores.bulk_latency = Duration::from_secs(90);
     cluster.start(behind).await;
     eventually("the installation", || async { (installed_snapshots(&cluster, behind) > 0).then_some(()) }).await;
-    for _ in 0..40 {
-        let pressure = Pressure { spared: Some(2), room: Room::Scarce };
+    (cluster, leader, behind)
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_transfer_is_enough_however_long_it_takes_and_on_a_nearly_full_disk() {
+    let (cluster, leader, behind) = during_transfer().await;
+    for room in [Room::Scarce, Room::Tight, Room::Exhausted].repeat(13) {
+        let pressure = Pressure { spared: Some(2), room };
         cluster.group(leader).consensus().purge_log(pressure).await.unwrap();
         write(&cluster, 1).await;
     }
     assert!(cluster.group(leader).consensus().is_sending_snapshot());
 
     cluster.settle().await;
+    assert_eq!(installed_snapshots(&cluster, behind), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_without_space_for_a_receivers_log_accepts_only_deletions() {
+    let (cluster, leader, behind) = during_transfer().await;
+    let group = cluster.group(leader);
+    let is_refused = |op| shortage(cluster.groups(leader), &group, op).is_some();
+    let change = Op::Revise { dir: Ino(1) };
+    let deletion = Op::Discard { dir: Ino(1) };
+
+    cluster.nodes[leader].disk.set_free_bytes(270 << 20);
+    write(&cluster, 0).await;
+    assert!(!is_refused(&change));
+
+    // The log keeps an entry whatever its outcome.
+    for _ in 0..2100 {
+        let op = Op::Unlink { parent: Ino(1), name: Name::parse("x".repeat(255)).unwrap() };
+        group.propose(None, Command::Op { volume: VolumeId(9), op }).await.unwrap_err();
+    }
+    assert!(is_refused(&change) && !is_refused(&deletion));
+
+    write(&cluster, 40).await;
+    cluster.settle().await;
+    write(&cluster, 0).await;
+    assert!(!is_refused(&change));
     assert_eq!(installed_snapshots(&cluster, behind), 1);
 }
