@@ -131,8 +131,8 @@ pub struct StoreFacts {
 /// The chunks of one disk.
 pub struct Store {
     pub(super) inner: Arc<Inner>,
-    /// The manifest may have been behind the segments, so the loss of a recent one would not have been noticed.
-    follows_crash: bool,
+    /// The start found damage, or followed a crash, after which the loss of a recent segment would not be noticed.
+    may_have_lost: AtomicBool,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -228,7 +228,8 @@ impl Store {
         if has_manifest {
             tasks.push(tokio::spawn(audit::run(inner.clone())));
         }
-        Ok(Store { inner, follows_crash, tasks: Mutex::new(tasks) })
+        let may_have_lost = AtomicBool::new(follows_crash || inner.recovery != RecoveryReport::default());
+        Ok(Store { inner, may_have_lost, tasks: Mutex::new(tasks) })
     }
 
     /// Stores a chunk, and returns once it is durable and indexed. Idempotent for the same id and data. A corrupt
@@ -476,9 +477,14 @@ impl Store {
         RecoveryReport { set_aside: at_startup.set_aside + self.inner.state.lock().found_damaged, ..at_startup }
     }
 
-    /// Whether the store may lack chunks that it had before its start.
+    /// Whether the store may lack chunks that it had before its start, and the cluster has not been told.
     pub(crate) fn may_have_lost_chunks(&self) -> bool {
-        self.follows_crash || self.inner.recovery != RecoveryReport::default()
+        self.may_have_lost.load(Ordering::Relaxed)
+    }
+
+    /// Until this is called, the next start repeats [`Store::may_have_lost_chunks`].
+    pub(crate) fn note_reported(&self) {
+        self.may_have_lost.store(false, Ordering::Relaxed);
     }
 
     /// The number of segment files that were read before the store served.
@@ -519,7 +525,7 @@ impl Store {
         let save = async {
             if self.inner.state.lock().manifest.is_kept {
                 manifest::commit(&self.inner, &mut stamp).await;
-                if self.inner.state.lock().is_committed() {
+                if self.inner.state.lock().is_committed() && !self.may_have_lost_chunks() {
                     // Without it, the next start only causes a check.
                     let _ = self.inner.disk.write_small(&self.inner.settings.folder.join(STOPPED_FILE), &[]).await;
                 }

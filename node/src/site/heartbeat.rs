@@ -545,6 +545,7 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
 
     if let Some(chunk) = &node_state.chunk {
         chunk.disk_health().on_heartbeat(&reply);
+        chunk.store().note_reported();
     }
 
     let generations = &service.generations;

@@ -74,8 +74,29 @@ async fn a_corrupt_header_is_restored_without_a_table_or_a_stamp() {
 
         store = start(&disk, &indexes).await;
         assert_eq!(read(&store, counter).await.unwrap(), bytes(counter, LEN));
-        assert!(!store.follows_crash);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_is_remembered_until_it_is_reported() {
+    let (_, disk) = mem();
+    let root = tempfile::tempdir().unwrap();
+    let indexes = GrowingIndexes::new(root.path(), 1 << 20);
+    let store = filled(&disk, &indexes).await;
+    store.note_reported();
+    store.shutdown().await;
+    drop(store);
+    disk.remove(Path::new("chunks/stopped")).await.unwrap();
+
+    for is_reported in [false, true] {
+        let store = start(&disk, &indexes).await;
+        assert!(store.may_have_lost_chunks());
+        if is_reported {
+            store.note_reported();
+        }
+        store.shutdown().await;
+    }
+    assert!(!start(&disk, &indexes).await.may_have_lost_chunks());
 }
 
 #[tokio::test(start_paused = true)]
