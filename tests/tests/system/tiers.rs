@@ -55,7 +55,7 @@ fn cold_data_moves_to_a_tier_stays_usable_and_comes_back() {
     shell.run("mv store elsewhere");
     wait_for("the outage to show", || has_problem(&cluster, "tier_unavailable"));
     shell.fails("weft cat /v/gone", "tier cold is unavailable");
-    shell.run("weft cat /v/hot | cmp - hot; weft put hot /v/new; mv elsewhere store");
+    shell.run("weft cat /v/hot | cmp - hot; weft put hot /v/new; until mv -T elsewhere store; do rm -rf store; done");
     cluster.wait_healthy();
 
     let before = objects(&shell);
@@ -111,7 +111,7 @@ fn a_topic_takes_records_while_its_tail_is_in_a_tier_that_is_down() {
     shell.run(
         "weft stream create t; head -c 400000 /dev/urandom | base64 -w 200000 | weft stream produce t
         weft tier create cold store --key-file key --cache-size 0; weft volume tier root cold --after 0 --wait
-        mv store elsewhere; echo new | timeout 60 weft stream produce t; mv elsewhere store",
+        mv store elsewhere; echo new | timeout 60 weft stream produce t; until mv -T elsewhere store; do rm -rf store; done",
     );
     assert!(stored(&shell, "root", "external_bytes") > 0);
 }
