@@ -70,6 +70,7 @@ pub mod handover;
 pub mod health;
 mod identities;
 mod image;
+pub mod inheritance;
 mod lease;
 pub mod locate;
 mod locks;

@@ -59,7 +59,9 @@ pub(crate) struct Request<'a> {
     pub(super) enforcer: &'a Enforcer,
     pub(super) user: &'a Principal,
     pub(super) volume: VolumeId,
-    rules: Arc<Rules>,
+    pub(super) rules: Arc<Rules>,
+    /// The names of the strict policies.
+    pub(super) strict: Arc<[String]>,
     level: FeatureLevel,
     gateway: bool,
     /// The version of the client's cluster map.
@@ -93,6 +95,10 @@ impl Enforcer {
         self.key_store.as_ref().map(|key_store| key_store.rules.get()).unwrap_or_default()
     }
 
+    pub(super) fn strict(&self) -> Arc<[String]> {
+        self.key_store.as_ref().map(|key_store| key_store.rules.strict()).unwrap_or_default()
+    }
+
     /// `None` for a node, which passes every check.
     pub(crate) fn request<'a>(
         &'a self,
@@ -107,7 +113,16 @@ impl Enforcer {
         let level = weft_proto::convert::sender_level(envelope);
         let volume = VolumeId(volume);
         let map_version = envelope.map_or(0, |envelope| envelope.map_version);
-        let request = || Request { enforcer: self, user, volume, rules: self.rules(), level, gateway, map_version };
+        let request = || Request {
+            enforcer: self,
+            user,
+            volume,
+            rules: self.rules(),
+            strict: self.strict(),
+            level,
+            gateway,
+            map_version,
+        };
         who.node().is_none().then(request)
     }
 }
@@ -419,7 +434,9 @@ impl Request<'_> {
     }
 
     pub(super) fn judge<'a>(&'a self, view: &'a dyn View, guard: &'a Guard, cred: &'a Cred) -> Judge<'a> {
-        Judge::new(view, self.volume, guard, self.subject(cred)).with_cache(&self.enforcer.bindings)
+        Judge::new(view, self.volume, guard, self.subject(cred))
+            .with_cache(&self.enforcer.bindings)
+            .with_strict(&self.strict)
     }
 
     pub(super) fn subject<'a>(&'a self, cred: &'a Cred) -> Subject<'a> {
@@ -432,7 +449,7 @@ impl Request<'_> {
 
     /// The same request, about another volume.
     pub(super) fn for_volume(&self, volume: VolumeId) -> Self {
-        Request { volume, rules: self.rules.clone(), ..*self }
+        Request { volume, rules: self.rules.clone(), strict: self.strict.clone(), ..*self }
     }
 
     /// The volume's tenant.

@@ -61,6 +61,14 @@ impl Request<'_> {
                 let all = |judge: &mut Judge<'_>| inos.iter().map(|ino| judge.inspect_at(Some(epoch), *ino)).collect();
                 group.read(|view| self.judging(view, cred, all)).await.map(GovernAnswer::Inspections)
             }
+            VolumeAsk::Governing { epoch, inos } => {
+                Refusal::check_size("the list of inodes", inos.len() as u64, MAX_INSPECTED as u64)?;
+                let all = |judge: &mut Judge<'_>| inos.iter().map(|ino| judge.governing(epoch, *ino)).collect();
+                group.read(|view| self.judging(view, cred, all)).await.map(GovernAnswer::Governing)
+            }
+            VolumeAsk::Inherit { dir, inherited } => {
+                Box::pin(self.inherit(group, cred, dir, inherited)).await.map(|()| GovernAnswer::Done)
+            }
             VolumeAsk::FindDirectories(dirs) => {
                 self.find_directories(group, cred, &dirs).await.map(GovernAnswer::Directories)
             }

@@ -110,6 +110,7 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
     };
     let answer = match ask {
         GovernAsk::Rules => visible_rules(view, caller, now.secs),
+        GovernAsk::StrictPolicies => visible_strict(view, caller.as_ref()).map(GovernAnswer::StrictPolicies),
         GovernAsk::Requests => {
             let list = governance::rules(view).and_then(|rules| requests::list(view, &rules, caller.as_ref()));
             list.map(GovernAnswer::Requests)
@@ -176,6 +177,13 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
 
 fn governs_slot(leader: &ClusterLeader, user: &Principal, slot: SlotId) -> bool {
     leader.map().volumes.iter().any(|volume| volume.slot == slot && governs(user, volume.tenant))
+}
+
+fn visible_strict(view: &dyn View, caller: Option<&Principal>) -> Result<Vec<String>, ViewError> {
+    let rules = governance::rules(view)?;
+    let mut names = governance::strict::names(view)?;
+    names.retain(|name| rules.policy(name).is_some_and(|policy| caller.is_none_or(|user| user.sees(policy.tenant))));
+    Ok(names)
 }
 
 /// A user sees the policies and the tenant that concern it, and its own grants. A governor also sees its users.

@@ -9,6 +9,7 @@ mod enforce;
 mod erase;
 mod gate;
 mod holds;
+mod inherit;
 mod inspect;
 pub(crate) mod leader;
 mod liveness;
@@ -29,6 +30,7 @@ pub(crate) use attach::rebind;
 pub(crate) use dependents::{remote_dependents, revise_dependents};
 pub(crate) use enforce::{Enforcer, Request, published};
 pub(crate) use gate::{Resource, Turn};
+pub(crate) use inherit::restrict;
 pub(crate) use liveness::Liveness;
 pub(crate) use report::ask_as_node;
 pub(crate) use task::run;
@@ -36,13 +38,20 @@ pub(crate) use task::run;
 /// The rules as the last heartbeat brought them, and the queues that they configure.
 pub(crate) struct LiveRules {
     rules: watch::Sender<Arc<Rules>>,
+    /// The names of the strict policies.
+    strict: watch::Sender<Arc<[String]>>,
     metadata: Arc<gate::Gate>,
     data: Arc<gate::Gate>,
 }
 
 impl Default for LiveRules {
     fn default() -> LiveRules {
-        LiveRules { rules: watch::Sender::default(), metadata: gate::Gate::metadata(), data: gate::Gate::data() }
+        LiveRules {
+            rules: watch::Sender::default(),
+            strict: watch::Sender::default(),
+            metadata: gate::Gate::metadata(),
+            data: gate::Gate::data(),
+        }
     }
 }
 
@@ -51,8 +60,13 @@ impl LiveRules {
         self.rules.borrow().clone()
     }
 
-    pub(crate) fn offer(&self, rules: Rules) {
+    pub(crate) fn strict(&self) -> Arc<[String]> {
+        self.strict.borrow().clone()
+    }
+
+    pub(crate) fn offer(&self, rules: Rules, strict: &[String]) {
         if rules.version > self.get().version {
+            self.strict.send_replace(strict.into());
             self.rules.send_replace(Arc::new(rules));
         }
     }

@@ -63,6 +63,13 @@ impl Group {
         self.recall_volumes(&guarded, deadline).await.map(drop)
     }
 
+    /// Recalls leases, and meanwhile grants no read leases on their directories.
+    pub(crate) async fn recall_listed(&self, leases: &[LeaseInfo], deadline: Instant) -> Result<(), Refusal> {
+        let mut claim = self.claims().begin();
+        leases.iter().for_each(|lease| claim.add(ClaimScope::Dir(lease.volume, lease.dir)));
+        self.recall_all(leases, Requester::GROUP, deadline).await
+    }
+
     /// Returns once no client serves the volumes under a lease, and grants none while the claim lives. An expired write
     /// lease stays: its holder hears the recall with its next renewal, and then only writes back.
     ///
@@ -357,6 +364,7 @@ fn recall_scope(command: &Command, volume: VolumeId, dir: Ino) -> ClaimScope {
     match command {
         // These replace or remove the volume's contents for every client.
         Command::Step(Step::Image(_) | Step::DropVolume { .. } | Step::Mirror { .. } | Step::Rebind { .. })
+        | Command::Step(Step::Restrict { .. })
         | Command::Op { op: Op::Mirror(_) | Op::Label { .. }, .. } => ClaimScope::Volume(volume),
         // Write-back batches must be applied first.
         Command::Op { op: Op::TakeSnapshot { .. } | Op::Pin { .. } | Op::PinFor { .. }, .. }

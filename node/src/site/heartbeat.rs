@@ -576,7 +576,7 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
     {
         let rules = weft_core::governance::Rules::decode(&reply.rules)
             .map_err(|error| Refusal::Invalid { why: format!("malformed rules from the leader: {error}") })?;
-        key_store.rules.offer(rules);
+        key_store.rules.offer(rules, &reply.strict_policies);
     }
     if let Some(key_store) = &service.key_store {
         key_store.users.update(reply.users, reply.keeps_users, sent);

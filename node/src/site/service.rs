@@ -452,6 +452,8 @@ fn heartbeat<'a>(
             known_users::for_node(&*view, granted.map.site, news.version, request.have_users).map_err(failed)?;
         let trust = if news.version > request.have_trust { codec::encode_trust(&news) } else { bytes::Bytes::new() };
         let rules = group.read_local(|view| leader.distribution.for_node(view, from.node, request.have_rules))?;
+        let strict_policies =
+            if rules.is_empty() { Vec::new() } else { group.read_local(weft_core::governance::strict::names)? };
         let level = group.cluster_level().0;
         let new_groups = leader.new_groups.on_heartbeat(group, from.node, &request.leading)?;
         for (led, load) in request.leading.iter().zip(&request.leading_loads) {
@@ -463,6 +465,7 @@ fn heartbeat<'a>(
             map,
             trust,
             rules,
+            strict_policies,
             level,
             new_groups,
             users,

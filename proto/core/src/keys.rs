@@ -30,6 +30,7 @@ pub(crate) use self::snapshots::*;
 pub(crate) use self::storage::*;
 use crate::codec::CodecError;
 use crate::codec::wire::{Code, Reader};
+use crate::governance::hints::Birth;
 use crate::ids::{ChunkId, ClientId, GroupId, Ino, NodeId, PgId, PrincipalId, SlotId, SpaceId, TenantId, VolumeId};
 use crate::name::{Name, XattrName};
 
@@ -233,6 +234,11 @@ pub(crate) fn site_rules() -> Bytes {
     Key::of(SITE).u8(160).done()
 }
 
+/// The names of the strict policies.
+pub(crate) fn site_strict_policies() -> Bytes {
+    Key::of(SITE).u8(172).done()
+}
+
 /// The counters of governance.
 pub(crate) fn site_counters() -> Bytes {
     Key::of(SITE).u8(161).done()
@@ -266,6 +272,21 @@ pub(crate) fn bindings_source(space: SpaceId, volume: VolumeId) -> Bytes {
 /// Where the policies of a guarded space apply.
 pub(crate) fn bindings(space: SpaceId) -> Bytes {
     Key::of(GUARDS).u64(space.0).u8(1).done()
+}
+
+/// The summary of a space's restrictions.
+pub(crate) fn restriction_summary(space: SpaceId) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(3).done()
+}
+
+/// The restriction of a directory.
+pub(crate) fn restriction(space: SpaceId, dir: Birth) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(4).u64(dir.ino.0).u64(dir.time.secs as u64).u32(dir.time.nanos).done()
+}
+
+/// The directory whose restriction last changed at a position.
+pub(crate) fn restriction_change(space: SpaceId, position: u64) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(5).u64(position).done()
 }
 
 /// The quota that the write leases of a volume have reserved.

@@ -194,6 +194,7 @@ impl Step {
             Step::Fence { .. } | Step::SwapSettings { .. } => FeatureLevel::REFERENCES,
             Step::RewindClock => FeatureLevel::HANDOVER,
             Step::IndexNames | Step::HoldSnapshot { .. } | Step::EndHold { .. } => FeatureLevel::REFERENCES,
+            Step::Restrict { .. } => FeatureLevel::REFERENCES,
             Step::Image(step) => step.level(),
             Step::SkipInodes { .. } | Step::Relocate { .. } | Step::Rebind { .. } => FeatureLevel::RECOVERY,
             Step::RemoveSessions { .. } => FeatureLevel::SCALE,
@@ -297,7 +298,9 @@ impl SiteCommand {
             SiteCommand::Govern { change: Change::HoldPin { .. } | Change::SetMirrorDependents { .. }, .. } => {
                 FeatureLevel::REFERENCES
             }
-            SiteCommand::Govern { change: Change::MergeProtections { .. }, .. } => FeatureLevel::REFERENCES,
+            SiteCommand::Govern { change: Change::MergeProtections { .. } | Change::SetStrict { .. }, .. } => {
+                FeatureLevel::REFERENCES
+            }
             SiteCommand::Trash(_) => FeatureLevel::BACKUP,
             SiteCommand::Promotion(_) | SiteCommand::CreateVolumeInOwnGroup { .. } => FeatureLevel::REFERENCES,
             SiteCommand::AdvanceIds { .. }

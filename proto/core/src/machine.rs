@@ -188,6 +188,9 @@ fn apply_own<'a>(
         Command::Step(Step::Rebind { volume, change }) => {
             return step_on(view, now, *volume, |tx| crate::namespace::bindings::rebind(tx, change));
         }
+        Command::Step(Step::Restrict { volume, list }) => {
+            return step_on(view, now, *volume, |tx| crate::namespace::restrictions::restrict(tx, list));
+        }
         Command::Step(Step::ReapOrphans { volume, inos }) => {
             return step_on(view, now, *volume, |tx| step::reap(tx, inos));
         }

@@ -4,6 +4,7 @@
 pub mod access;
 pub mod audit;
 pub mod inbox;
+pub mod inheritance;
 pub mod junctions;
 pub mod policies;
 pub mod proposals;

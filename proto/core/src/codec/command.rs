@@ -129,6 +129,7 @@ code_enum!(Step {
     180 => SkipInodes { volumes, random },
     181 => Relocate { volume, moves },
     182 => Rebind { volume, change },
+    183 => Restrict { volume, list },
     190 => Image(step),
     200 => Mirror { volume, step },
     210 => Locate { space, step },

@@ -25,6 +25,7 @@ use crate::access::capability::Capability;
 use crate::access::guard::{DirLookup, Junction, Junctions};
 use crate::access::principal::Principal;
 use crate::entry::{Caller, Command, Cred, Entry};
+use crate::governance::Governing;
 use crate::governance::audit::{Event, RingDates, RingIndex};
 use crate::governance::catalog::{CatalogEntry, ReplacedVolume};
 use crate::governance::erasures::Erasure;
@@ -67,6 +68,7 @@ use crate::namespace::lock::{Lock, LockKind, LockSet};
 use crate::namespace::op::{AllocateMode, Commit, Op, RenameMode, SetAttr, SetTime, WriteBackItem, XattrMode};
 use crate::namespace::outcome::Outcome;
 use crate::namespace::relocate::Move;
+use crate::namespace::restrictions::{Inherited, Restriction, RestrictionSummary};
 use crate::namespace::snapshot::{PinUsage, Schedule, Snapshot, SnapshotHold, SnapshotReclaim, SnapshotSummary};
 use crate::namespace::step::Step;
 use crate::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
@@ -172,6 +174,7 @@ fn formats() -> Vec<Format> {
         ReplacedVolume
         Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent SnapshotHold
         Claim Handover Lineage Marks Role Stance Takeover SlotSwap
+        Governing Inherited Restriction RestrictionSummary
     }
 }
 
@@ -206,6 +209,8 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         ended_clients(space, 7) site_new_group(GroupId(7)) site_next_group() site_client_block(7) site_next_tenant()
         site_volume(volume) small(volume, ino) snapshot(volume, epoch) snapshot_name(volume, &name) space(space)
         write_lease(volume, ino) xattr(volume, ino, &xattr) site_number_skip() bindings(space)
+        restriction_summary(space) restriction(space, Birth { ino, time: Timestamp { secs: 7, nanos: 8 } })
+        restriction_change(space, 7) site_strict_policies()
         bindings_source(space, volume) site_user_since(user) site_last_version(SlotId(7), ino)
         site_dependents(SlotId(7), ino) site_dependent(SlotId(7), ino, 8) site_protections(SlotId(7)) site_proposal(7)
         site_erasure(7, 8, 9) site_ring_index(true) site_user_event_count(true, 7) site_user_event(true, 7, 8)

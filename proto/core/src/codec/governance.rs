@@ -11,12 +11,13 @@ use crate::governance::proposals::{AliasMove, Proposal};
 use crate::governance::protection::{Protection, ProtectionUpdate};
 use crate::governance::requests::{AccessRequest, RequestState};
 use crate::governance::{
-    Change, Counters, Expr, GovernAnswer, GovernAsk, Grant, Inspection, Membership, Policy, PolicyUpdate, Rules,
-    Tenant, TenantUpdate, VolumeAsk,
+    Change, Counters, Expr, GovernAnswer, GovernAsk, Governing, Grant, Inspection, Membership, Policy, PolicyUpdate,
+    Rules, Tenant, TenantUpdate, VolumeAsk,
 };
 use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding};
 use crate::namespace::labels::{Attachment, Guard};
 use crate::namespace::lease::Room;
+use crate::namespace::restrictions::{Inherited, Restriction, RestrictionSummary};
 use crate::namespace::snapshot::{PinUsage, SnapshotHold};
 
 code_struct!(Rules { version, policies, grants, users, tenants, allocations });
@@ -71,6 +72,7 @@ code_enum!(Change {
     80 => HoldPin { space, pin, holder },
     81 => SetMirrorDependents { space, report },
     85 => MergeProtections { volume, token, protections },
+    90 => SetStrict { policy, is_strict },
 });
 code_enum!(GovernAsk {
     1 => Change(change),
@@ -88,6 +90,7 @@ code_enum!(GovernAsk {
     50 => PinHolder { space, pin },
     51 => RemoteDependents { volume, dir },
     65 => ReceivedProtections { slot, token },
+    90 => StrictPolicies,
 });
 code_enum!(VolumeAsk {
     1 => Inspect(inos),
@@ -113,6 +116,8 @@ code_enum!(VolumeAsk {
     56 => KeepsInputs(epoch),
     57 => DiscardInputs,
     65 => MayHaveDependent { path, version, digest },
+    90 => Governing { epoch, inos },
+    91 => Inherit { dir, inherited },
 });
 code_enum!(GovernAnswer {
     1 => Done,
@@ -136,7 +141,13 @@ code_enum!(GovernAnswer {
     52 => PinUsage { users, next },
     56 => KeepsInputs(keeps),
     65 => MayHaveDependent(may),
+    90 => StrictPolicies(names),
+    91 => Governing(all),
 });
+code_struct!(Governing { attached, inherited, strict, is_erased });
+code_struct!(Inherited { policy, input, is_lifted });
+code_struct!(Restriction { inherited, is_erased });
+code_struct!(RestrictionSummary { position, policies });
 code_struct!(Birth { ino, time });
 code_struct!(ReleaseIdentity { site, tenant, space, volume, ledger, tree });
 code_struct!(PinId { uid, id });

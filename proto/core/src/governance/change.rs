@@ -10,8 +10,8 @@ use super::proposals::{self, AliasMove};
 use super::protection::{self, Protection, ProtectionUpdate};
 use super::releases;
 use super::requests::{self, RequestState};
-use super::sign_in;
 use super::{Counters, Expr, Membership, Policy, Rules, Tenant, governs, rules};
+use super::{sign_in, strict};
 use crate::access::delegation;
 use crate::access::principal::{FEDERATED, Principal, check_name};
 use crate::ids::{PrincipalId, SpaceId, TenantId, VolumeId};
@@ -85,6 +85,8 @@ pub enum Change {
     /// As `ProtectMirror`, but it keeps those that the mirror with this token has not brought. Nodes only; needs feature
     /// level 12.
     MergeProtections { volume: VolumeId, token: u64, protections: Vec<Protection> },
+    /// Makes a policy strict, or ends that. What has inherited it keeps it. Governors only; needs feature level 12.
+    SetStrict { policy: String, is_strict: bool },
 }
 
 impl Change {
@@ -154,6 +156,7 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
     match change {
         Change::SetPolicy { name, create, update } => cx.set_policy(name, *create, update)?,
         Change::DeletePolicy { name } => cx.delete_policy(name)?,
+        Change::SetStrict { policy, is_strict } => cx.set_strict(policy, *is_strict)?,
         Change::SetUser { name, groups, roles } => cx.set_user(name, groups, roles)?,
         Change::Request { policy, path, reason, seconds } => requests::create(&mut cx, policy, path, reason, *seconds)?,
         Change::Decide { id, state } => requests::decide(&mut cx, *id, *state)?,
@@ -286,6 +289,18 @@ impl Context<'_, '_> {
         self.record(policy.tenant, if create { "policy-created" } else { "policy-changed" }, detail)
     }
 
+    fn set_strict(&mut self, name: &str, is_strict: bool) -> Result<(), Fail> {
+        let tenant = self.policy(name)?.tenant;
+        self.check_governs(tenant)?;
+        if !strict::store(self, name, is_strict)? {
+            return Ok(());
+        }
+
+        self.take_over(name)?;
+        let mode = if is_strict { "strict" } else { "no longer strict" };
+        self.record(tenant, "policy-changed", format!("policy {name}, {mode}"))
+    }
+
     /// Makes a policy this site's own, unless it follows another site, which would undo the change.
     fn take_over(&mut self, name: &str) -> Result<(), Fail> {
         if let Some(site) = crate::storage::owner_of_policy(self.out, name)? {
@@ -306,6 +321,7 @@ impl Context<'_, '_> {
         self.check_governs(tenant)?;
         self.take_over(name)?;
         requests::revoke_all(self, name)?;
+        strict::store(self, name, false)?;
         self.rules.policies.retain(|policy| policy.name != name);
         self.record(tenant, "policy-deleted", format!("policy {name}"))
     }

@@ -16,6 +16,7 @@ use crate::access::principal::Principal;
 use crate::codec::{self, CodecError};
 use crate::ids::{Epoch, Ino, SlotId, SpaceId, VolumeId};
 use crate::namespace::inode::{Attr, SlotRef};
+use crate::namespace::restrictions::Inherited;
 use crate::namespace::snapshot::PinUsage;
 
 /// A request to the leader of the system group. Each variant names its answer.
@@ -53,6 +54,8 @@ pub enum GovernAsk {
     RemoteDependents { volume: VolumeId, dir: Option<Ino> },
     /// `Protections`; see [`super::protection::received`]. Nodes only; needs feature level 12.
     ReceivedProtections { slot: SlotId, token: u64 },
+    /// `StrictPolicies`: those that the caller sees. Nodes before feature level 12 lack it.
+    StrictPolicies,
 }
 
 /// A request to the leader of a volume's group.
@@ -114,6 +117,12 @@ pub enum VolumeAsk {
     /// `MayHaveDependent`; see [`crate::access::guard::may_have_dependent`]. The volume may be deleted, or closed to the
     /// caller. Only nodes and governors may leave out the digest. Nodes before feature level 12 lack it.
     MayHaveDependent { path: String, version: u64, digest: Option<String> },
+    /// `Governing`, one for each inode, now or in a snapshot. It is not audited, and needs no permission. Nodes before
+    /// feature level 12 lack it.
+    Governing { epoch: Option<Epoch>, inos: Vec<Ino> },
+    /// `Done`. Lets a directory inherit policies; see [`crate::access::guard::Judge::may_inherit`]. Needs feature
+    /// level 12.
+    Inherit { dir: Ino, inherited: Vec<Inherited> },
 }
 
 /// The answer to an [`GovernAsk`] or a [`VolumeAsk`].
@@ -161,12 +170,30 @@ pub enum GovernAnswer {
     KeepsInputs(bool),
     /// False if the volume is proven to have none.
     MayHaveDependent(bool),
+    /// Their names, sorted.
+    StrictPolicies(Vec<String>),
+    /// `None` for an inode that does not exist.
+    Governing(Vec<Option<Governing>>),
+}
+
+/// The policies of an inode, and where each comes from.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Governing {
+    /// Those on it and on the directories above it in its volume. They decide reading and writing.
+    pub attached: Vec<String>,
+    /// Those that it or a directory above it has inherited, also if they were lifted. They decide only reading.
+    pub inherited: Vec<Inherited>,
+    /// Those that pass on to what is derived from it: the strict ones of `attached`, and all inherited ones in force.
+    pub strict: Vec<String>,
+    /// It is in an erased directory.
+    pub is_erased: bool,
 }
 
 /// What governs an inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inspection {
-    /// The policies on it and on the directories above it in its volume.
+    /// The policies on it and on the directories above it in its volume, attached or inherited.
     pub policies: Vec<String>,
     /// Whether the caller may read it, by those and by permissions.
     pub readable: bool,

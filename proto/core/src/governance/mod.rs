@@ -18,12 +18,13 @@ pub mod releases;
 pub mod requests;
 mod rules;
 mod sign_in;
+pub mod strict;
 #[cfg(test)]
 mod tests;
 
 pub use change::{Change, PolicyUpdate, TenantUpdate};
 pub(crate) use change::{apply, hand_over_share, raise_version};
 pub use expr::{Expr, MAX_EXPR_BYTES, MAX_EXPR_DEPTH, SyntaxError};
-pub use message::{GovernAnswer, GovernAsk, Inspection, VolumeAsk};
+pub use message::{GovernAnswer, GovernAsk, Governing, Inspection, VolumeAsk};
 pub(crate) use rules::Counters;
 pub use rules::{Decision, GOVERNANCE, Grant, Membership, Policy, Right, Rules, Tenant, governs, rules};

@@ -151,6 +151,14 @@ impl Rules {
         }
     }
 
+    /// Asks an inherited policy about reading. That of a tenant holds in any volume, and admits no other tenant.
+    pub fn decide_inherited(&self, policy: &str, user: &Principal, now: i64) -> Decision<'_> {
+        match self.policy(policy).filter(|known| user.sees(known.tenant)) {
+            Some(known) => self.decide(policy, known.tenant, user, Right::Read, now),
+            None => Decision::Unknown,
+        }
+    }
+
     /// Asks a policy that is attached in a volume of `tenant`.
     pub fn decide(&self, policy: &str, tenant: TenantId, user: &Principal, right: Right, now: i64) -> Decision<'_> {
         let Some(policy) = self.policy(policy).filter(|policy| [TenantId(0), tenant].contains(&policy.tenant)) else {

@@ -129,6 +129,9 @@ pub(super) fn cluster_record(out: &mut Overlay<'_>, key: Bytes, value: Option<By
     } else if key == keys::site_user(FIRST_ADMIN) || out.get(&key)? == value {
         Ok(())
     } else {
+        if key == keys::site_strict_policies() {
+            governance::raise_version(out, 0)?;
+        }
         if keys::is_site_table(&key, &keys::site_volume(VolumeId(0))) {
             change_head(out, |head| head.version += 1)?;
         } else if keys::is_site_table(&key, &keys::site_user(FIRST_ADMIN)) {

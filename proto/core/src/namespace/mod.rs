@@ -31,6 +31,7 @@ pub(crate) mod records;
 pub mod recount;
 pub mod relocate;
 pub mod reserved_lock;
+pub mod restrictions;
 pub mod search;
 pub(crate) mod session;
 pub mod snapshot;

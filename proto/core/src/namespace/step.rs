@@ -119,6 +119,13 @@ pub enum Step {
         /// The change.
         change: Box<Rebinding>,
     },
+    /// Merges [restrictions](super::restrictions) into those of a volume's space.
+    Restrict {
+        /// The volume.
+        volume: VolumeId,
+        /// By directory.
+        list: Vec<(crate::governance::hints::Birth, super::restrictions::Restriction)>,
+    },
     /// One step of a backup or an import ([`crate::image`]).
     Image(Box<crate::image::intake::ImageStep>),
     /// Changes the [locators](crate::storage::locator) of some chunks.

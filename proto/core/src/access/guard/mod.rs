@@ -6,6 +6,7 @@
 
 mod edit;
 mod index;
+mod inheritance;
 mod ledger;
 mod locate;
 mod locks;
@@ -23,13 +24,14 @@ use super::principal::Principal;
 use super::{EXECUTE, READ, WRITE, owns, verdict};
 use crate::entry::Cred;
 use crate::governance::{Decision, Inspection, Right, Rules, governs};
-use crate::ids::{Epoch, Ino, TenantId, VolumeId};
+use crate::ids::{Epoch, Ino, SpaceId, TenantId, VolumeId};
 use crate::name::Name;
 use crate::namespace::bindings::Bound;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Inode, Kind};
 use crate::namespace::labels::Guard;
 use crate::namespace::layers::Layers;
+use crate::namespace::restrictions::RestrictionSummary;
 use crate::namespace::{records, snapshot};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
@@ -93,6 +95,9 @@ pub struct Judge<'a> {
     subject: Subject<'a>,
     cache: Option<&'a BindingCache>,
     index: OnceCell<Arc<Index>>,
+    summary: OnceCell<(SpaceId, RestrictionSummary)>,
+    /// The names of the strict policies.
+    strict: &'a [String],
     /// The directories that the request moves away from the paths that govern them.
     moved: Vec<Bound>,
     /// For the audit trail.
@@ -134,6 +139,8 @@ impl<'a> Judge<'a> {
             subject,
             cache: None,
             index: OnceCell::new(),
+            summary: OnceCell::new(),
+            strict: &[],
             moved: Vec::new(),
             notes: Vec::new(),
             withhold_data: false,
@@ -172,7 +179,7 @@ impl<'a> Judge<'a> {
             let permitted = place.is_reachable(cred) && verdict(cred, inode.into(), mask).is_allowed();
             let shown = place.chain.iter().filter(|_| governs(user, tenant));
             Inspection {
-                policies: place.policies.iter().cloned().collect(),
+                policies: place.deciding(Right::Read).into_iter().map(String::from).collect(),
                 readable: permitted && self.allows(&place, Right::Read),
                 ancestry: shown.map(|(ino, inode)| records::attr(self.volume, *ino, inode)).collect(),
             }
@@ -208,11 +215,11 @@ impl<'a> Judge<'a> {
         objects: fn(Decision<'_>) -> bool,
     ) -> Option<&'p str> {
         let Subject { user, rules, tenant, now, gateway, .. } = self.subject;
-        place
-            .policies
-            .iter()
-            .map(String::as_str)
-            .find(|policy| !gateway && objects(rules.decide(policy, tenant, user, right, now)))
+        let decide = |policy: &str| match place.policies.contains(policy) {
+            true => rules.decide(policy, tenant, user, right, now),
+            false => self.decide_inherited(policy),
+        };
+        place.deciding(right).into_iter().find(|policy| !gateway && objects(decide(policy)))
     }
 
     fn allows(&self, place: &Place, right: Right) -> bool {
@@ -231,13 +238,11 @@ impl<'a> Judge<'a> {
         if let Some(policy) = self.objecting_policy(place, right, |decision| !decision.allows()) {
             return Err(self.deny(place, right, policy));
         }
+        let all: Vec<&str> = place.deciding(right).into_iter().collect();
         let (action, policies) = match self.objecting_policy(place, right, |decision| decision == Decision::WouldDeny) {
-            _ if place.policies.is_empty() => return Ok(()),
+            _ if all.is_empty() => return Ok(()),
             Some(policy) => (action::WOULD_DENY, policy.into()),
-            None => {
-                let all: Vec<_> = place.policies.iter().map(String::as_str).collect();
-                (if right == Right::Read { action::READ } else { action::WRITE }, all.join(", "))
-            }
+            None => (if right == Right::Read { action::READ } else { action::WRITE }, all.join(", ")),
         };
         self.notes.push(Note { target: place.target.clone(), right, action, policies });
         Ok(())
@@ -253,11 +258,13 @@ impl<'a> Judge<'a> {
 
     /// Following a path needs either right. Governors may follow any, to attach and explain policies.
     fn require_search(&mut self, place: &Place) -> Result<(), Fail> {
-        let either = [Right::Read, Right::Write].into_iter().any(|right| self.allows_strictly(place, right));
-        match either || governs(self.subject.user, self.subject.tenant) {
-            true => Ok(()),
-            false => self.require(place, if self.allows(place, Right::Write) { Right::Write } else { Right::Read }),
+        // An inherited policy leaves writing to file permissions.
+        let may_write = place.inherited().next().is_none() || may_use(self.subject.cred, place.inode(), WRITE);
+        let either = self.allows_strictly(place, Right::Read) || may_write && self.allows_strictly(place, Right::Write);
+        if either || governs(self.subject.user, self.subject.tenant) {
+            return Ok(());
         }
+        self.require(place, if may_write && self.allows(place, Right::Write) { Right::Write } else { Right::Read })
     }
 
     fn deny(&mut self, place: &Place, right: Right, policy: &str) -> Fail {

@@ -7,6 +7,7 @@ use super::index::{BindingCache, Index};
 use super::{Judge, Target, seen};
 use crate::access::{EXECUTE, verdict};
 use crate::entry::Cred;
+use crate::governance::Right;
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::keys;
 use crate::name::Name;
@@ -15,6 +16,7 @@ use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, Inode, Kind};
 use crate::namespace::labels::ancestry;
 use crate::namespace::records;
+use crate::namespace::restrictions::Restriction;
 use crate::view::{View, ViewError};
 
 /// A lookup costs about as much as scanning this many entries.
@@ -33,6 +35,8 @@ pub(super) struct Place {
     pub(super) above: Policies,
     /// The bindings of the paths that lead through it, by their positions in the space's list.
     pub(super) ways: Vec<usize>,
+    /// Those of the directories of `chain`.
+    pub(super) restrictions: Vec<(Ino, Restriction)>,
 }
 
 impl Place {
@@ -47,6 +51,24 @@ impl Place {
 
     pub(super) fn is_reachable(&self, cred: &Cred) -> bool {
         self.chain[1..].iter().all(|(_, dir)| verdict(cred, dir.into(), EXECUTE).is_allowed())
+    }
+
+    /// The policies in force that come from inputs.
+    pub(super) fn inherited(&self) -> impl Iterator<Item = &str> {
+        self.restrictions.iter().flat_map(|(_, each)| each.in_force()).map(|each| each.policy.as_str())
+    }
+
+    /// The policies that decide a right.
+    pub(super) fn deciding(&self, right: Right) -> BTreeSet<&str> {
+        let mut all: BTreeSet<&str> = self.policies.iter().map(String::as_str).collect();
+        if right == Right::Read {
+            all.extend(self.inherited());
+        }
+        all
+    }
+
+    pub(super) fn is_erased(&self) -> bool {
+        self.restrictions.iter().any(|(_, each)| each.is_erased)
     }
 
     /// The same inode, under further policies.
@@ -90,6 +112,11 @@ impl Judge<'_> {
                 let today = self.place_in(self.volume, None, *at)?;
                 place.above.extend(if *at == ino { today.above } else { today.policies.clone() });
                 place.policies.extend(today.policies);
+                for each in today.restrictions {
+                    if !place.restrictions.contains(&each) {
+                        place.restrictions.push(each);
+                    }
+                }
                 break;
             }
         }
@@ -100,10 +127,12 @@ impl Judge<'_> {
         let layers = seen(self.view, volume, epoch)?;
         let chain = ancestry(&layers, volume, ino)?;
         let target = Target { epoch, ino, name: None };
+        let mut restrictions = self.restrictions_of(&chain)?;
         if chain.last().is_none_or(|(top, _)| *top != Ino::ROOT) {
             // Its directory is gone, and could have been under any of them.
             let policies = self.all_policies()?;
-            return Ok(Place { target, chain, above: policies.clone(), policies, ways: Vec::new() });
+            restrictions.push((Ino::ROOT, self.all_inherited()?));
+            return Ok(Place { target, chain, above: policies.clone(), policies, ways: Vec::new(), restrictions });
         }
 
         let index = self.index()?;
@@ -133,7 +162,7 @@ impl Judge<'_> {
         }
 
         let ways = ways.into_iter().flatten().filter(|way| own(way).is_some()).copied().collect();
-        Ok(Place { target, chain, policies, above, ways })
+        Ok(Place { target, chain, policies, above, ways, restrictions })
     }
 
     /// The bound paths that lead through an entry of a directory, each with the rest of it after that entry.

@@ -47,7 +47,9 @@ impl<'a> Judge<'a> {
             for (attr, extents) in all {
                 let has_moved = epoch.is_some()
                     && records::inode_if(&now, self.volume, attr.ino)?.is_some_and(|file| file.parent != *dir);
-                if !(is_on_the_way || has_moved) || self.place(epoch, attr.ino)?.policies.is_subset(&place.policies) {
+                if !(is_on_the_way || has_moved)
+                    || self.place(epoch, attr.ino)?.deciding(Read).is_subset(&place.deciding(Read))
+                {
                     files.push((attr, extents));
                 }
             }
@@ -134,7 +136,8 @@ impl<'a> Judge<'a> {
             Query::Obstacle { ino, .. } => self.require_search(&self.place(epoch, *ino)?),
             // A diff names files anywhere in the volume.
             Query::Changes { .. } => {
-                let everything = Place { policies: self.all_policies()?, ..self.place(None, Ino::ROOT)? };
+                let restrictions = vec![(Ino::ROOT, self.all_inherited()?)];
+                let everything = Place { policies: self.all_policies()?, restrictions, ..self.place(None, Ino::ROOT)? };
                 self.require(&everything, Read)
             }
             Query::Statfs
@@ -154,7 +157,8 @@ impl<'a> Judge<'a> {
 
     /// An inode's attributes belong to the listing of its directory.
     fn stat(&mut self, epoch: Option<Epoch>, ino: Ino) -> Result<(), Fail> {
-        let place = self.reach(epoch, ino)?;
+        let mut place = self.reach(epoch, ino)?;
+        place.restrictions.retain(|(dir, _)| *dir != ino);
         self.require_search(&Place { policies: place.above.clone(), ..place })
     }
 
@@ -363,8 +367,12 @@ impl<'a> Judge<'a> {
 
     /// Data moves only to where all its policies apply. On EXDEV, programs copy the bytes, as the user and on record.
     fn check_stays_governed(&self, from: &Place, to: &Place) -> Result<(), Fail> {
-        let is_enforced = |policy: &String| self.subject.rules.policy(policy).is_none_or(|policy| !policy.audit_only);
-        if from.policies.difference(&to.policies).any(is_enforced) { Err(Refusal::CrossVolume.into()) } else { Ok(()) }
+        let is_enforced = |policy: &&str| self.subject.rules.policy(policy).is_none_or(|policy| !policy.audit_only);
+        if from.deciding(Read).difference(&to.deciding(Read)).any(is_enforced) {
+            Err(Refusal::CrossVolume.into())
+        } else {
+            Ok(())
+        }
     }
 }
 

@@ -1,0 +1,66 @@
+//! Passes strict policies on from inputs to what is derived from them.
+
+use std::collections::BTreeMap;
+
+use weft_client::fs::Fs;
+use weft_client::inheritance::{Governing, Inherited};
+use weft_client::{Ino, Volume};
+
+use crate::error::{At, Error, Result};
+
+/// The policies of the object at a path, which may be in a snapshot.
+pub async fn governing(fs: &Fs, path: &str) -> Result<Governing> {
+    let resolved = fs.locate(path).await?;
+    let found = resolved.volume.governing(fs.cred(), &[resolved.found.ino]).await.at(path)?.pop().flatten();
+    found.ok_or_else(|| Error::NotFound(format!("{path} does not exist")))
+}
+
+/// The policies of some inputs, each with the first input that has it.
+#[derive(Clone, Debug, Default)]
+pub struct InputPolicies {
+    strict: BTreeMap<String, String>,
+    other: BTreeMap<String, String>,
+}
+
+impl InputPolicies {
+    /// Adds the file or directory at `path`, which people know as `input`.
+    pub async fn add_path(&mut self, fs: &Fs, path: &str, input: &str) -> Result<()> {
+        self.add(&governing(fs, path).await?, input);
+        Ok(())
+    }
+
+    /// Adds an input whose policies are known.
+    pub fn add(&mut self, governing: &Governing, input: &str) {
+        for policy in governing.attached.iter().chain(&governing.strict) {
+            let list = if governing.strict.contains(policy) { &mut self.strict } else { &mut self.other };
+            list.entry(policy.clone()).or_insert_with(|| input.into());
+        }
+    }
+
+    /// Passes on those that are not strict as well.
+    pub fn pass_on_all(&mut self) {
+        self.strict.append(&mut self.other);
+    }
+
+    /// What a derived directory inherits.
+    pub fn inherited(&self) -> Vec<Inherited> {
+        self.strict.iter().map(|(policy, input)| Inherited::new(policy, input)).collect()
+    }
+
+    /// Lets a directory inherit them. Call it before anything derived is stored there.
+    pub async fn apply(&self, fs: &Fs, volume: &Volume, dir: Ino) -> Result<()> {
+        if !self.strict.is_empty() {
+            volume.inherit(fs.cred(), dir, self.inherited()).await?;
+        }
+        Ok(())
+    }
+
+    /// One warning, if an input has a policy that `target` neither inherits nor has among those `present`.
+    pub fn warning(&self, target: &str, present: &[String]) -> Option<String> {
+        let is_left = |policy: &String| !present.contains(policy) && !self.strict.contains_key(policy);
+        let (policy, input) = self.other.iter().find(|(policy, _)| is_left(policy))?;
+        Some(format!(
+            "{input} is under policy {policy}, and {target} is not: after `weft policy set {policy} --strict` it would be"
+        ))
+    }
+}

@@ -1,0 +1,53 @@
+//! Strict policies, and what inherits them. `weft_dataops` has the same by path.
+
+use weft_core::entry::Cred;
+pub use weft_core::governance::Governing;
+use weft_core::governance::{GovernAnswer, GovernAsk, VolumeAsk};
+use weft_core::ids::Ino;
+pub use weft_core::namespace::restrictions::Inherited;
+
+use crate::client::Client;
+use crate::error::Result;
+use crate::governance::{is_too_new, unexpected};
+use crate::volume::Volume;
+
+/// The most inodes of one request.
+const MAX_ASKED: usize = 1024;
+
+impl Client {
+    /// The names of the strict policies that the caller sees, sorted.
+    pub async fn strict_policies(&self) -> Result<Vec<String>> {
+        match self.ask(GovernAsk::StrictPolicies).await {
+            Ok(GovernAnswer::StrictPolicies(names)) => Ok(names),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl Volume {
+    /// The policies of each inode in this volume or snapshot; `None` for one that does not exist. It needs no
+    /// permission. Nodes before feature level 12 have no strict policies, and report none at all.
+    pub async fn governing(&self, cred: &Cred, inos: &[Ino]) -> Result<Vec<Option<Governing>>> {
+        let epoch = Some(self.epoch()).filter(|epoch| epoch.0 != 0);
+        let mut all = Vec::new();
+        for some in inos.chunks(MAX_ASKED) {
+            match self.ask(cred, VolumeAsk::Governing { epoch, inos: some.to_vec() }).await {
+                Ok(GovernAnswer::Governing(found)) => all.extend(found),
+                Ok(_) => return Err(unexpected()),
+                Err(error) if is_too_new(&error) => return Ok(vec![Some(Governing::default()); inos.len()]),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(all)
+    }
+
+    /// Closes a directory to all users who may not read under these policies, until an approver lifts them.
+    ///
+    /// # Errors
+    /// EACCES unless the caller governs the volume, or may read under each policy and change the directory.
+    pub async fn inherit(&self, cred: &Cred, dir: Ino, inherited: Vec<Inherited>) -> Result<()> {
+        self.ask(cred, VolumeAsk::Inherit { dir, inherited }).await.map(drop)
+    }
+}

@@ -1,0 +1,76 @@
+//! Stores the restrictions of directories, on the leader of their volume's group.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weft_core::access::guard::Target;
+use weft_core::entry::{Command, Cred};
+use weft_core::governance::hints::Birth;
+use weft_core::ids::{Ino, VolumeId};
+use weft_core::level::FeatureLevel;
+use weft_core::namespace::labels::Guard;
+use weft_core::namespace::restrictions::{self, Inherited, Restriction};
+use weft_core::namespace::step::Step;
+use weft_core::refusal::Refusal;
+use weft_core::view::{View, ViewError};
+
+use super::Request;
+use crate::meta::Group;
+
+const RECALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Merges up to [`restrictions::MAX_BATCH`] restrictions into those of a volume's space, and empties the clients' caches
+/// of those directories. Returns whether anything has changed.
+pub(crate) async fn restrict(
+    group: &Group,
+    volume: VolumeId,
+    list: Vec<(Birth, Restriction)>,
+) -> Result<bool, Refusal> {
+    group.level()?.require(FeatureLevel::REFERENCES)?;
+    let tops: Vec<Ino> = list.iter().map(|(dir, _)| dir.ino).collect();
+
+    let is_new = group.read_local(|view| is_new(view, volume, &list))?;
+    if is_new {
+        group.propose(None, Command::Step(Step::Restrict { volume, list })).await?;
+    }
+
+    // Also for a retry, whose first attempt may have ended here.
+    let leases = group.read_local(|view| match Guard::of_volume(view, volume)? {
+        Some((space, _)) => restrictions::leases_within(view, space, &tops),
+        None => Ok(Vec::new()),
+    })?;
+    group.recall_listed(&leases, Instant::now() + RECALL_TIMEOUT).await?;
+    Ok(is_new)
+}
+
+fn is_new(view: &dyn View, volume: VolumeId, list: &[(Birth, Restriction)]) -> Result<bool, ViewError> {
+    let space = Guard::of_volume(view, volume)?.map(|(space, _)| space);
+    for (dir, restriction) in list {
+        let known = space.map(|space| Restriction::of(view, space, *dir)).transpose()?;
+        if known.unwrap_or_default().merge(restriction) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+impl Request<'_> {
+    pub(super) async fn inherit(
+        &self,
+        group: &Group,
+        cred: &Cred,
+        dir: Ino,
+        inherited: Vec<Inherited>,
+    ) -> Result<(), Refusal> {
+        let birth = group.read(|view| self.judging(view, cred, |judge| judge.may_inherit(dir, &inherited))).await??;
+        let details: Vec<_> =
+            inherited.iter().map(|each| format!("policy {} from {}", each.policy, each.input)).collect();
+
+        let is_new = restrict(group, self.volume, vec![(birth, Restriction::inheriting(inherited))]).await?;
+        let target = Target { epoch: None, ino: dir, name: None };
+        if is_new && let Some(event) = self.event(group, &target, "policy-inherited", details.join(", ")) {
+            self.enforcer.reporter.push(event);
+        }
+        Ok(())
+    }
+}

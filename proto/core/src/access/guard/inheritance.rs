@@ -1,0 +1,109 @@
+//! The [restrictions](crate::namespace::restrictions) of an inode, and who may add to them.
+
+use super::{Judge, split};
+use crate::access::{STICKY, WRITE, owns, verdict};
+use crate::governance::hints::Birth;
+use crate::governance::{Decision, Governing, Right, governs};
+use crate::ids::{Epoch, Ino, SpaceId};
+use crate::namespace::fail::Fail;
+use crate::namespace::inode::{Inode, Kind};
+use crate::namespace::records;
+use crate::namespace::restrictions::{Inherited, Restriction, RestrictionSummary};
+use crate::refusal::Refusal;
+use crate::view::ViewError;
+
+impl<'a> Judge<'a> {
+    /// Names the strict policies.
+    #[must_use]
+    pub fn with_strict(self, strict: &'a [String]) -> Judge<'a> {
+        Judge { strict, ..self }
+    }
+
+    /// The policies of an inode; `None` if it does not exist.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn governing(&self, epoch: Option<Epoch>, ino: Ino) -> Result<Option<Governing>, ViewError> {
+        let Ok(place) = split(self.place(epoch, ino))? else { return Ok(None) };
+        let strict = place.deciding(Right::Read).into_iter().filter(|policy| self.is_strict_at(&place, policy));
+        Ok(Some(Governing {
+            attached: place.policies.iter().cloned().collect(),
+            inherited: place.restrictions.iter().flat_map(|(_, each)| each.inherited.clone()).collect(),
+            strict: strict.map(String::from).collect(),
+            is_erased: place.is_erased(),
+        }))
+    }
+
+    /// An inherited policy stays strict, also at a site where it never was.
+    pub(super) fn is_strict_at(&self, place: &super::Place, policy: &str) -> bool {
+        self.strict.iter().any(|name| name == policy) || place.inherited().any(|name| name == policy)
+    }
+
+    /// Checks that the caller may let a directory inherit policies: it governs the volume, or it may read under each
+    /// policy and could empty the directory.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn may_inherit(&mut self, dir: Ino, inherited: &[Inherited]) -> Result<Result<Birth, Refusal>, ViewError> {
+        split(self.check_inherit(dir, inherited))
+    }
+
+    fn check_inherit(&mut self, dir: Ino, inherited: &[Inherited]) -> Result<Birth, Fail> {
+        let place = self.place(None, dir)?;
+        let inode = place.inode();
+        if inode.kind != Kind::Directory || dir == Ino::ROOT || inherited.iter().any(|each| each.is_lifted) {
+            let why = "only a directory inside a volume inherits policies, and only an approver lifts them".into();
+            return Err(Refusal::Invalid { why }.into());
+        }
+
+        let birth = Birth { ino: dir, time: inode.btime };
+        if governs(self.subject.user, self.subject.tenant) {
+            return Ok(birth);
+        }
+
+        let cred = self.subject.cred;
+        let shares = inode.mode & STICKY == 0 && verdict(cred, inode.into(), WRITE).is_allowed();
+        if !(place.is_reachable(cred) && (owns(cred, inode.uid) || shares)) {
+            return Err(self.deny(&place, Right::Write, ""));
+        }
+        if let Some(each) = inherited.iter().find(|each| !self.decide_inherited(&each.policy).allows()) {
+            return Err(self.deny(&place, Right::Read, &each.policy));
+        }
+        self.require(&place, Right::Write).map(|()| birth)
+    }
+
+    pub(super) fn decide_inherited(&self, policy: &str) -> Decision<'a> {
+        self.subject.rules.decide_inherited(policy, self.subject.user, self.subject.now)
+    }
+
+    fn summary(&self) -> Result<&(SpaceId, RestrictionSummary), Fail> {
+        if let Some(known) = self.summary.get() {
+            return Ok(known);
+        }
+        let space = records::head(self.view, self.volume)?.space;
+        let summary = RestrictionSummary::of(self.view, space)?;
+        Ok(self.summary.get_or_init(|| (space, summary)))
+    }
+
+    pub(super) fn restrictions_of(&self, chain: &[(Ino, Inode)]) -> Result<Vec<(Ino, Restriction)>, Fail> {
+        let (space, summary) = self.summary()?;
+        let mut found = Vec::new();
+        if summary.position == 0 {
+            return Ok(found);
+        }
+
+        for (ino, inode) in chain.iter().filter(|(ino, inode)| *ino != Ino::ROOT && inode.kind == Kind::Directory) {
+            let restriction = Restriction::of(self.view, *space, Birth { ino: *ino, time: inode.btime })?;
+            if restriction != Restriction::default() {
+                found.push((*ino, restriction));
+            }
+        }
+        Ok(found)
+    }
+
+    /// For what could be anywhere in the volume.
+    pub(super) fn all_inherited(&self) -> Result<Restriction, Fail> {
+        let (_, summary) = self.summary()?;
+        Ok(Restriction::inheriting(summary.policies.iter().map(|policy| Inherited::new(policy, "")).collect()))
+    }
+}

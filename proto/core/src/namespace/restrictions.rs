@@ -1,0 +1,240 @@
+//! Restrictions on single directories: the policies that they inherit from their inputs, and erasures.
+//!
+//! Invariants:
+//! - A restriction belongs to a space and a directory's [`Birth`], and is stored outside the volumes. So it holds in every
+//!   snapshot and clone, and no rollback takes it back.
+//! - Restrictions only merge, so changes can be repeated and arrive in any order. A lift stays on record, and wins.
+//! - Each change gets the space's next position, from which mirrors read on.
+
+use std::ops::ControlFlow;
+
+use super::fail::Fail;
+use super::inode::{Dirent, Kind};
+use super::labels::{self, Guard};
+use super::lease::{self, LeaseInfo};
+use super::outcome::Outcome;
+use super::records;
+use super::tx::Tx;
+use crate::access::guard::{seen, split};
+use crate::access::principal::check_name;
+use crate::governance::audit::MAX_TEXT;
+use crate::governance::hints::Birth;
+use crate::ids::{Ino, SpaceId, VolumeId};
+use crate::refusal::Refusal;
+use crate::view::{View, ViewError};
+use crate::{codec, keys, machine};
+
+/// The most directories of one step, and of one page.
+pub const MAX_BATCH: usize = 64;
+const MAX_INHERITED: u64 = 64;
+/// For a tree with more entries, all leases of its volume are recalled.
+const MAX_SEARCHED_ENTRIES: usize = 4096;
+
+/// What applies to a directory and all below it, beside the policies of its path.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Restriction {
+    /// One for each policy.
+    pub inherited: Vec<Inherited>,
+    /// Its files are never handed out again.
+    pub is_erased: bool,
+}
+
+/// A policy whose right to read is needed because of an input.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Inherited {
+    /// Its name.
+    pub policy: String,
+    /// The first input that brought it, as it was named then. Only for people to read.
+    pub input: String,
+    /// An approver has lifted it.
+    pub is_lifted: bool,
+}
+
+/// The record of a space that has restrictions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestrictionSummary {
+    /// The position of the last change; 0 if there is none.
+    pub position: u64,
+    /// All that were ever inherited.
+    pub policies: Vec<String>,
+}
+
+impl Inherited {
+    /// Cuts a long name of the input.
+    pub fn new(policy: &str, input: &str) -> Inherited {
+        let input = input[..input.floor_char_boundary(MAX_TEXT)].into();
+        Inherited { policy: policy.into(), input, is_lifted: false }
+    }
+
+    /// The same, lifted.
+    #[must_use]
+    pub fn lifted(self) -> Inherited {
+        Inherited { is_lifted: true, ..self }
+    }
+}
+
+impl Restriction {
+    /// With these policies only.
+    pub fn inheriting(inherited: Vec<Inherited>) -> Restriction {
+        Restriction { inherited, is_erased: false }
+    }
+
+    /// An erasure only.
+    pub fn erased() -> Restriction {
+        Restriction { inherited: Vec::new(), is_erased: true }
+    }
+
+    /// That of a directory itself; empty if it has none.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn of(view: &dyn View, space: SpaceId, dir: Birth) -> Result<Restriction, ViewError> {
+        Ok(stored(view, space, dir)?.1)
+    }
+
+    /// The inherited policies that have not been lifted.
+    pub fn in_force(&self) -> impl Iterator<Item = &Inherited> {
+        self.inherited.iter().filter(|each| !each.is_lifted)
+    }
+
+    /// Adds what another has. Returns whether that changed anything.
+    pub fn merge(&mut self, other: &Restriction) -> bool {
+        let before = self.clone();
+        self.is_erased |= other.is_erased;
+        for new in &other.inherited {
+            match self.inherited.iter_mut().find(|known| known.policy == new.policy) {
+                Some(known) => known.is_lifted |= new.is_lifted,
+                None => self.inherited.push(new.clone()),
+            }
+        }
+        *self != before
+    }
+}
+
+impl RestrictionSummary {
+    /// Empty for a space without restrictions.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn of(view: &dyn View, space: SpaceId) -> Result<RestrictionSummary, ViewError> {
+        Ok(records::get(view, &keys::restriction_summary(space))?.unwrap_or_default())
+    }
+}
+
+/// Up to [`MAX_BATCH`] restrictions that have changed after a position, and the position of the last of them.
+///
+/// # Errors
+/// The store failed.
+pub fn page(view: &dyn View, space: SpaceId, after: u64) -> Result<(Vec<(Birth, Restriction)>, u64), ViewError> {
+    let mut dirs: Vec<Birth> = Vec::new();
+    let range = keys::restriction_change(space, after.saturating_add(1))..keys::restriction_change(space, u64::MAX);
+    records::scan(view, range, |key, value| {
+        dirs.push(codec::decode(value).map_err(|err| records::damaged(key, &err))?);
+        Ok(if dirs.len() < MAX_BATCH { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+    })?;
+
+    let mut found = Vec::new();
+    let mut last = after;
+    for dir in dirs {
+        let (position, restriction) = stored(view, space, dir)?;
+        found.push((dir, restriction));
+        last = position;
+    }
+    Ok((found, last))
+}
+
+/// With the position of its last change.
+fn stored(view: &dyn View, space: SpaceId, dir: Birth) -> Result<(u64, Restriction), ViewError> {
+    Ok(records::get(view, &keys::restriction(space, dir))?.unwrap_or_default())
+}
+
+/// Merges restrictions into those of a space, and guards it. The directories need not exist.
+pub(crate) fn restrict(tx: &mut Tx<'_>, list: &[(Birth, Restriction)]) -> Result<Outcome, Fail> {
+    Refusal::check_size("the list of restrictions", list.len() as u64, MAX_BATCH as u64)?;
+    let space = tx.head.space;
+    if !Guard::exists(&tx.out, space)? {
+        labels::check_unleased(tx)?;
+        tx.out.put(keys::guard(space), codec::encode(&Guard::default()));
+    }
+
+    let mut summary = RestrictionSummary::of(&tx.out, space)?;
+    for (dir, new) in list {
+        let (position, mut restriction) = stored(&tx.out, space, *dir)?;
+        if !restriction.merge(new) {
+            continue;
+        }
+
+        Refusal::check_size("the list of inherited policies", restriction.inherited.len() as u64, MAX_INHERITED)?;
+        for Inherited { policy, input, .. } in &new.inherited {
+            check_name(policy)?;
+            Refusal::check_size("the name of an input", input.len() as u64, MAX_TEXT as u64)?;
+            if !summary.policies.contains(policy) {
+                summary.policies.push(policy.clone());
+            }
+        }
+
+        if position > 0 {
+            tx.out.remove(keys::restriction_change(space, position));
+        }
+        summary.position += 1;
+        tx.out.put(keys::restriction_change(space, summary.position), codec::encode(dir));
+        tx.out.put(keys::restriction(space, *dir), codec::encode(&(summary.position, restriction)));
+    }
+
+    tx.out.put(keys::restriction_summary(space), codec::encode(&summary));
+    Ok(Outcome::Stepped { more: false })
+}
+
+/// The leases under which clients may have cached a part of these trees, in any volume of the space.
+///
+/// # Errors
+/// The store failed.
+pub fn leases_within(view: &dyn View, space: SpaceId, tops: &[Ino]) -> Result<Vec<LeaseInfo>, ViewError> {
+    let mut found = Vec::new();
+    for (volume, of) in machine::volume_list(view)? {
+        if of == space && lease::first_leased(view, volume)?.is_some() {
+            match split(search_leases(view, volume, tops))? {
+                Ok(Some(leases)) => found.extend(leases),
+                Ok(None) | Err(_) => found.extend(lease::leases_in(view, volume)?),
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// `None` if the trees are too large.
+fn search_leases(view: &dyn View, volume: VolumeId, tops: &[Ino]) -> Result<Option<Vec<LeaseInfo>>, Fail> {
+    let layers = seen(view, volume, None)?;
+    let mut found = Vec::new();
+    let mut dirs = Vec::new();
+    for top in tops {
+        if records::inode_if(&layers, volume, *top)?.is_none() {
+            continue;
+        }
+        dirs.push(*top);
+
+        // A write lease covers the directories that were made under it.
+        for (above, _) in &labels::ancestry(&layers, volume, *top)?[1..] {
+            found.extend(lease::leases_on(view, volume, *above)?.into_iter().filter(|lease| !lease.shared));
+        }
+    }
+
+    let mut entries = 0;
+    while let Some(dir) = dirs.pop() {
+        found.extend(lease::leases_on(view, volume, dir)?);
+        records::scan(&layers, keys::dirents(volume, dir, None), |key, value| {
+            if let Dirent::Inode { ino, kind: Kind::Directory } = records::born(key, value)? {
+                dirs.push(ino);
+            }
+            entries += 1;
+            Ok(if entries < MAX_SEARCHED_ENTRIES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })?;
+        if entries >= MAX_SEARCHED_ENTRIES {
+            return Ok(None);
+        }
+    }
+    Ok(Some(found))
+}
