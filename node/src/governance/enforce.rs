@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use weft_core::access::guard::{self, BindingCache, Edit, Judge, Note, Subject, Target};
+use weft_core::access::guard::{self, BindingCache, Edit, ErasureFilter, Judge, Note, Subject, Target};
 use weft_core::access::principal::Principal;
+use weft_core::access::ticket::Ticket;
 use weft_core::entry::{Caller, Cred};
 use weft_core::governance::audit::{Event, action};
 use weft_core::governance::{Change, Right, Rules, governs, holds};
@@ -153,8 +154,16 @@ impl Request<'_> {
         cred: &Cred,
         query: &Query,
     ) -> Result<(Result<Answer, Refusal>, Option<Verdict>), ViewError> {
-        let run = || machine::query(view, self.volume, client, cred, query);
-        let Some((space, guard)) = Guard::of_volume(view, self.volume)? else { return Ok((run()?, None)) };
+        let erased = ErasureFilter::of(view, self.volume)?;
+        let run = || match (machine::query(view, self.volume, client, cred, query), erased) {
+            (Ok(Ok(answer)), Some(erased)) => erased.answer(query, answer),
+            (answer, _) => answer,
+        };
+        let Some((space, guard)) = Guard::of_volume(view, self.volume)? else {
+            // A client that takes the space for guarded no longer caches its snapshots.
+            let verdict = erased.map(|it| Verdict { space: it.space(), notes: Vec::new(), withhold_data: false });
+            return Ok((run()?, verdict));
+        };
         let mut judge = self.judge(view, &guard, cred);
         let mut answer = match self.check_level().and(judge.query(query)?) {
             Ok(()) => run()?,
@@ -203,7 +212,14 @@ impl Request<'_> {
             ExtentBody::Chunk { chunk, at, .. } if chunk.client != client => Some((chunk, at..at + extent.len)),
             _ => None,
         });
-        self.enforcer.key_store.as_ref().map(|key_store| key_store.tickets(client, space, ranges)).unwrap_or_default()
+        match &self.enforcer.key_store {
+            Some(key_store) => key_store.tickets(client, space, ranges),
+            // A plaintext cluster checks none, but its clients read no chunk of a guarded space without one.
+            None => ranges
+                .map(|(chunk, range)| Ticket { key: 0, client, chunk, start: range.start, end: range.end, until: 0 })
+                .map(|ticket| Bytes::from(ticket.encode()))
+                .collect(),
+        }
     }
 
     /// Decides a mutation. Returns what to audit, and the outcome if it must not be proposed.
@@ -214,7 +230,10 @@ impl Request<'_> {
         op: &mut Op,
     ) -> Result<(Vec<Note>, Option<Result<Outcome, Refusal>>), Refusal> {
         let mut decide = |view: &dyn View| {
-            let allowed = self.check_role(op).and(self.check_tenant(view, op)?);
+            let mut allowed = self.check_role(op).and(self.check_tenant(view, op)?);
+            if let Some(erased) = ErasureFilter::of(view, self.volume)? {
+                allowed = allowed.and(erased.op(op)?);
+            }
             let Some((_, guard)) = Guard::of_volume(view, self.volume)? else {
                 return Ok((Vec::new(), allowed.map(|()| None)));
             };

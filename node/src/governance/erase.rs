@@ -1,14 +1,14 @@
 //! Erases a version for a governor, who may have no right to change it: the leader makes each change as root.
 //!
-//! The version first becomes trash, as when it is retired, and its files are then removed in rounds. Every step can be
-//! repeated.
+//! A restriction first withholds the version in its whole space. It then becomes trash, as when it is retired, and its
+//! files are removed in rounds. Every step can be repeated.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
-use weft_core::access::guard::{self, Target};
+use weft_core::access::guard::{self, SourceCopies, Target, VersionTrace};
 use weft_core::entry::{Command, Cred};
 use weft_core::governance::audit::MAX_TEXT;
 use weft_core::governance::erasures::Erasure;
@@ -21,11 +21,12 @@ use weft_core::namespace::inode::{Dirent, Kind};
 use weft_core::namespace::lease::Requester;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::query::{Answer, ListedEntry, Query};
+use weft_core::namespace::restrictions::{MAX_BATCH, Restriction};
 use weft_core::namespace::switch::{Expect, Revision, Source, Switch};
 use weft_core::refusal::Refusal;
 
-use super::Request;
 use super::aliases::LATEST;
+use super::{Request, restrict};
 use crate::meta::Group;
 
 /// How long one request removes files.
@@ -44,13 +45,8 @@ impl Request<'_> {
         mut erasure: Erasure,
         reason: String,
     ) -> Result<bool, Refusal> {
-        if self.enforcer.key_store.is_some() && !governs(self.user, self.tenant()) {
-            let why = "only the roles admin and governance erase a version, each in its own tenant";
-            return Err(Refusal::NotTrusted { why: why.into() });
-        }
-        if reason.trim().is_empty() || reason.len() > MAX_TEXT {
-            return Err(Refusal::Invalid { why: format!("an erasure needs a reason of at most {MAX_TEXT} bytes") });
-        }
+        self.check_erases()?;
+        check_reason(&reason)?;
         self.changeable_ledger(group, cred, dir).await?;
 
         let root = AsRoot { group, volume: self.volume };
@@ -58,28 +54,112 @@ impl Request<'_> {
         let trash = Name::parse(format!("trash-erased-{version}"))?;
         let staging = root.child(dir, &Name::parse(".staging")?).await?.ok_or(Refusal::NoEntry)?;
 
-        if root.child(dir, &version).await?.is_some() {
-            erasure.tenant = self.tenant();
-            erasure.time = self.enforcer.clock.now().secs;
-            erasure.user = if self.user.name.is_empty() { format!("uid {}", cred.uid) } else { self.user.name.clone() };
-            let note = format!("erase by {}", erasure.user);
-            let user = erasure.user.clone();
-            // The record counts only once the version is gone, so it can come first.
-            self.enforcer.reporter.change(Change::Erased(erasure)).await?;
+        let mut trace = VersionTrace::default();
+        if group.level()? >= FeatureLevel::REFERENCES {
+            let number = erasure.version;
+            trace = match group.read(|view| guard::trace_version(view, self.volume, dir, number, None)).await? {
+                Err(Refusal::NoEntry) => trace,
+                found => found?,
+            };
+        }
+        let is_present = root.child(dir, &version).await?.is_some();
 
+        erasure.tenant = self.tenant();
+        erasure.time = self.enforcer.clock.now().secs;
+        erasure.user = if self.user.name.is_empty() { format!("uid {}", cred.uid) } else { self.user.name.clone() };
+        let user = erasure.user.clone();
+        if is_present || trace.tree.is_some() && !trace.is_erased {
+            // The records come first, because a repeated request may find nothing left to do.
+            self.enforcer.reporter.change(Change::Erased(erasure)).await?;
+            let target = Target { epoch: None, ino: dir, name: Some(version.clone()) };
+            if let Some(mut event) = self.event(group, &target, "release-erased", reason) {
+                event.user.clone_from(&user);
+                self.record(event).await;
+            }
+        }
+        if let Some(tree) = trace.tree {
+            Box::pin(restrict(group, self.volume, vec![(tree, Restriction::erased())])).await?;
+        }
+
+        if is_present {
+            let note = format!("erase by {user}");
             let source = Source::Entry { parent: dir, name: version.clone() };
             let to_trash = Switch { parent: staging, name: trash.clone(), expect: Expect::Any, source, note };
             root.retire(dir, &version, to_trash).await?;
             tokio::spawn(finish(group.clone(), self.volume, staging, trash.clone()));
-
-            let target = Target { epoch: None, ino: dir, name: Some(version) };
-            if let Some(mut event) = self.event(group, &target, "release-erased", reason) {
-                event.user = user;
-                self.record(event).await;
-            }
         }
         root.remove_tree(staging, trash, Instant::now() + ROUND).await
     }
+
+    pub(super) async fn trace_version(&self, group: &Group, dir: Ino, version: u64) -> Result<VersionTrace, Refusal> {
+        self.check_erases()?;
+        group.level()?.require(FeatureLevel::REFERENCES)?;
+        group.read(|view| guard::trace_version(view, self.volume, dir, version, Some(registered))).await?
+    }
+
+    /// Without a reason, only finds the files.
+    pub(super) async fn erase_source(
+        &self,
+        group: &Group,
+        dir: Ino,
+        path: &str,
+        version: &VersionTrace,
+        reason: Option<String>,
+    ) -> Result<SourceCopies, Refusal> {
+        self.check_erases()?;
+        group.level()?.require(FeatureLevel::REFERENCES)?;
+        if version.files.is_none() || !path.split('/').any(|name| name == "artifacts") {
+            let why = "they are no artifacts, or the version's files are too many to compare".into();
+            return Err(Refusal::Invalid { why });
+        }
+
+        let found = group.read(|view| guard::find_source(view, self.volume, dir, path, version)).await??;
+        let Some(reason) = reason else { return Ok(found.copies) };
+        check_reason(&reason)?;
+
+        let list: Vec<_> = found.files.iter().map(|file| (*file, Restriction::erased())).collect();
+        let target = Target { epoch: None, ino: dir, name: None };
+        if !list.is_empty()
+            && let Some(mut event) = self.event(group, &target, "artifacts-erased", reason)
+        {
+            event.path = format!("{}{path}", event.path.trim_end_matches('/'));
+            self.record(event).await;
+        }
+        for some in list.chunks(MAX_BATCH) {
+            Box::pin(restrict(group, self.volume, some.to_vec())).await?;
+        }
+
+        let root = AsRoot { group, volume: self.volume };
+        for (parent, name, ino) in found.entries {
+            if root.child(parent, &name).await? == Some(ino) {
+                root.apply(Op::Unlink { parent, name }).await?;
+            }
+        }
+        Ok(found.copies)
+    }
+
+    fn check_erases(&self) -> Result<(), Refusal> {
+        if self.enforcer.key_store.is_some() && !governs(self.user, self.tenant()) {
+            let why = "only the roles admin and governance erase a version, each in its own tenant";
+            return Err(Refusal::NotTrusted { why: why.into() });
+        }
+        Ok(())
+    }
+}
+
+fn check_reason(reason: &str) -> Result<(), Refusal> {
+    if reason.trim().is_empty() || reason.len() > MAX_TEXT {
+        return Err(Refusal::Invalid { why: format!("an erasure needs a reason of at most {MAX_TEXT} bytes") });
+    }
+    Ok(())
+}
+
+/// The URIs of the files and of the logged model that a manifest was registered from.
+fn registered(manifest: &str) -> Vec<String> {
+    let manifest: serde_json::Value = serde_json::from_str(manifest).unwrap_or_default();
+    let registration = &manifest["registration"];
+    let model = registration["model_id"].as_str().map(|id| format!("models:/{id}"));
+    registration["source"].as_str().map(String::from).into_iter().chain(model).collect()
 }
 
 /// Removes the files also if the client is killed. After a change of leader, only another request does.

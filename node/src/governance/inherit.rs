@@ -8,7 +8,6 @@ use weft_core::entry::{Command, Cred};
 use weft_core::governance::hints::Birth;
 use weft_core::ids::{Ino, VolumeId};
 use weft_core::level::FeatureLevel;
-use weft_core::namespace::labels::Guard;
 use weft_core::namespace::restrictions::{self, Inherited, Restriction};
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
@@ -35,8 +34,8 @@ pub(crate) async fn restrict(
     }
 
     // Also for a retry, whose first attempt may have ended here.
-    let leases = group.read_local(|view| match Guard::of_volume(view, volume)? {
-        Some((space, _)) => restrictions::leases_within(view, space, &tops),
+    let leases = group.read_local(|view| match restrictions::space_of(view, volume)? {
+        Some(space) => restrictions::leases_within(view, space, &tops),
         None => Ok(Vec::new()),
     })?;
     group.recall_listed(&leases, Instant::now() + RECALL_TIMEOUT).await?;
@@ -44,7 +43,7 @@ pub(crate) async fn restrict(
 }
 
 fn is_new(view: &dyn View, volume: VolumeId, list: &[(Birth, Restriction)]) -> Result<bool, ViewError> {
-    let space = Guard::of_volume(view, volume)?.map(|(space, _)| space);
+    let space = restrictions::space_of(view, volume)?;
     for (dir, restriction) in list {
         let known = space.map(|space| Restriction::of(view, space, *dir)).transpose()?;
         if known.unwrap_or_default().merge(restriction) {

@@ -137,6 +137,19 @@ impl Request<'_> {
                 let ledger = self.ledger(group, cred, dir).await?.ok_or(Refusal::NoEntry)?;
                 self.enforcer.reporter.ask(GovernAsk::Proposed { slot, path: ledger.path }).await
             }
+            VolumeAsk::ErasedVersions { epoch, dir } => {
+                let list = |view: &dyn View| match guard::ErasureFilter::of(view, self.volume)? {
+                    Some(erased) => erased.versions(epoch, dir),
+                    None => Ok(Ok(Vec::new())),
+                };
+                group.read(list).await?.map(GovernAnswer::ErasedVersions)
+            }
+            VolumeAsk::TraceVersion { dir, version } => {
+                Box::pin(self.trace_version(group, dir, version)).await.map(GovernAnswer::VersionTrace)
+            }
+            VolumeAsk::EraseSource { dir, path, version, reason } => {
+                Box::pin(self.erase_source(group, dir, &path, &version, reason)).await.map(GovernAnswer::SourceCopies)
+            }
             VolumeAsk::Erase { dir, erasure, reason } => {
                 let more = Box::pin(self.erase(group, cred, dir, erasure, reason)).await?;
                 Ok(GovernAnswer::Erasing { more })

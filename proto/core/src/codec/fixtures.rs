@@ -22,7 +22,7 @@ use super::wire::Code;
 use super::{decode, encode, encode_born, encode_gone};
 use crate::access::Acl;
 use crate::access::capability::Capability;
-use crate::access::guard::{DirLookup, Junction, Junctions};
+use crate::access::guard::{DirLookup, Junction, Junctions, SourceCopies, VersionTrace};
 use crate::access::principal::Principal;
 use crate::entry::{Caller, Command, Cred, Entry};
 use crate::governance::Governing;
@@ -171,7 +171,7 @@ fn formats() -> Vec<Format> {
         Tenant TenantUpdate Tier TierId TierRule Timestamp Token Transfer TransferStats TrashCommand TrustCommand
         TrustConfig TrustOutcome TrustRecord Unneeded User Volume VolumeAsk WriteBackItem XattrMode XattrName
         DirLookup Junction Junctions RingDates Fence FencedCommand Promotion PromotionCommand PromotionStage
-        ReplacedVolume
+        ReplacedVolume SourceCopies VersionTrace
         Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent SnapshotHold
         Claim Handover Lineage Marks Role Stance Takeover SlotSwap
         Governing Inherited Restriction RestrictionSummary

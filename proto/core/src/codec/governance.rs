@@ -1,7 +1,7 @@
 //! Encoding of governance records, commands and messages.
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
-use crate::access::guard::{DirLookup, Junction, Junctions};
+use crate::access::guard::{DirLookup, Junction, Junctions, SourceCopies, VersionTrace};
 use crate::governance::audit::{Event, RingDates, RingIndex};
 use crate::governance::catalog::{CatalogEntry, ReplacedVolume};
 use crate::governance::erasures::Erasure;
@@ -118,6 +118,9 @@ code_enum!(VolumeAsk {
     65 => MayHaveDependent { path, version, digest },
     90 => Governing { epoch, inos },
     91 => Inherit { dir, inherited },
+    115 => ErasedVersions { epoch, dir },
+    116 => TraceVersion { dir, version },
+    117 => EraseSource { dir, path, version, reason },
 });
 code_enum!(GovernAnswer {
     1 => Done,
@@ -143,12 +146,17 @@ code_enum!(GovernAnswer {
     65 => MayHaveDependent(may),
     90 => StrictPolicies(names),
     91 => Governing(all),
+    115 => ErasedVersions(versions),
+    116 => VersionTrace(trace),
+    117 => SourceCopies(copies),
 });
 code_struct!(Governing { attached, inherited, strict, is_erased });
 code_struct!(Inherited { policy, input, is_lifted });
 code_struct!(Restriction { inherited, is_erased });
-code_struct!(RestrictionSummary { position, policies });
+code_struct!(RestrictionSummary { position, policies, has_erasures });
 code_struct!(Birth { ino, time });
+code_struct!(VersionTrace { tree, is_erased, sources, files });
+code_struct!(SourceCopies { holders, has_changed_files });
 code_struct!(ReleaseIdentity { site, tenant, space, volume, ledger, tree });
 code_struct!(PinId { uid, id });
 code_struct!(SnapshotHold { epoch, uid, holder });

@@ -11,7 +11,7 @@ use super::proposals::Proposal;
 use super::protection::Protection;
 use super::requests::AccessRequest;
 use super::{Change, Expr, Rules};
-use crate::access::guard::{DirLookup, Junctions};
+use crate::access::guard::{DirLookup, Junctions, SourceCopies, VersionTrace};
 use crate::access::principal::Principal;
 use crate::codec::{self, CodecError};
 use crate::ids::{Epoch, Ino, SlotId, SpaceId, VolumeId};
@@ -83,6 +83,14 @@ pub enum VolumeAsk {
     /// `Erasing`. Removes a version from a directory of releases, and a part of its files. Governors only; needs
     /// feature level 6. The leader fills in the erasure's tenant, user and time.
     Erase { dir: Ino, erasure: Erasure, reason: String },
+    /// `ErasedVersions`: those that a directory of releases still has. It needs no permission. Nodes before feature
+    /// level 12 lack it.
+    ErasedVersions { epoch: Option<Epoch>, dir: Ino },
+    /// `VersionTrace`; see [`crate::access::guard::trace_version`]. Governors only; needs feature level 12.
+    TraceVersion { dir: Ino, version: u64 },
+    /// `SourceCopies`; see [`crate::access::guard::find_source`]. With a reason, the files are erased. Governors only;
+    /// needs feature level 12.
+    EraseSource { dir: Ino, path: String, version: Box<VersionTrace>, reason: Option<String> },
     /// As `Inspect`, in a snapshot. Needs feature level 7.
     InspectAt { epoch: Epoch, inos: Vec<Ino> },
     /// `Directories`, for the first of these and as many more as fit. It is not audited. Needs feature level 12.
@@ -158,6 +166,12 @@ pub enum GovernAnswer {
     Erasures(Vec<Erasure>),
     /// With `more`, files are left, and the request is to be repeated.
     Erasing { more: bool },
+    /// Their numbers.
+    ErasedVersions(Vec<u64>),
+    /// Where a version is, and where it came from.
+    VersionTrace(VersionTrace),
+    /// As they were before the request.
+    SourceCopies(SourceCopies),
     /// The version and the id of each pending proposal.
     Proposed(Vec<(u64, u64)>),
     /// `None` if none is recorded.

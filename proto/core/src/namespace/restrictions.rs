@@ -36,7 +36,7 @@ const MAX_SEARCHED_ENTRIES: usize = 4096;
 pub struct Restriction {
     /// One for each policy.
     pub inherited: Vec<Inherited>,
-    /// Its files are never handed out again.
+    /// Its files are never handed out again. Only this also applies to a single file.
     pub is_erased: bool,
 }
 
@@ -60,6 +60,8 @@ pub struct RestrictionSummary {
     pub position: u64,
     /// All that were ever inherited.
     pub policies: Vec<String>,
+    /// Whether any restriction is an erasure.
+    pub has_erasures: bool,
 }
 
 impl Inherited {
@@ -146,16 +148,24 @@ pub fn page(view: &dyn View, space: SpaceId, after: u64) -> Result<(Vec<(Birth, 
     Ok((found, last))
 }
 
+/// The space whose restrictions hold in a volume. Erasures alone do not guard it.
+///
+/// # Errors
+/// The store failed.
+pub fn space_of(view: &dyn View, volume: VolumeId) -> Result<Option<SpaceId>, ViewError> {
+    Ok(split(records::head(view, volume))?.ok().map(|head| head.space))
+}
+
 /// With the position of its last change.
 fn stored(view: &dyn View, space: SpaceId, dir: Birth) -> Result<(u64, Restriction), ViewError> {
     Ok(records::get(view, &keys::restriction(space, dir))?.unwrap_or_default())
 }
 
-/// Merges restrictions into those of a space, and guards it. The directories need not exist.
+/// Merges restrictions into those of a space, and guards it if they have policies. The directories need not exist.
 pub(crate) fn restrict(tx: &mut Tx<'_>, list: &[(Birth, Restriction)]) -> Result<Outcome, Fail> {
     Refusal::check_size("the list of restrictions", list.len() as u64, MAX_BATCH as u64)?;
     let space = tx.head.space;
-    if !Guard::exists(&tx.out, space)? {
+    if list.iter().any(|(_, each)| !each.inherited.is_empty()) && !Guard::exists(&tx.out, space)? {
         labels::check_unleased(tx)?;
         tx.out.put(keys::guard(space), codec::encode(&Guard::default()));
     }
@@ -180,6 +190,7 @@ pub(crate) fn restrict(tx: &mut Tx<'_>, list: &[(Birth, Restriction)]) -> Result
             tx.out.remove(keys::restriction_change(space, position));
         }
         summary.position += 1;
+        summary.has_erasures |= new.is_erased;
         tx.out.put(keys::restriction_change(space, summary.position), codec::encode(dir));
         tx.out.put(keys::restriction(space, *dir), codec::encode(&(summary.position, restriction)));
     }
@@ -211,14 +222,16 @@ fn search_leases(view: &dyn View, volume: VolumeId, tops: &[Ino]) -> Result<Opti
     let mut found = Vec::new();
     let mut dirs = Vec::new();
     for top in tops {
-        if records::inode_if(&layers, volume, *top)?.is_none() {
-            continue;
-        }
+        let Some(inode) = records::inode_if(&layers, volume, *top)? else { continue };
         dirs.push(*top);
 
-        // A write lease covers the directories that were made under it.
+        // A write lease covers the directories that were made under it. A read lease covers its directory's entries.
         for (above, _) in &labels::ancestry(&layers, volume, *top)?[1..] {
-            found.extend(lease::leases_on(view, volume, *above)?.into_iter().filter(|lease| !lease.shared));
+            found.extend(
+                lease::leases_on(view, volume, *above)?
+                    .into_iter()
+                    .filter(|lease| !lease.shared || *above == inode.parent),
+            );
         }
     }
 

@@ -70,6 +70,8 @@ reasons! {
     CredentialUnknown => NotTrusted { why: "unknown credential: " },
     /// EACCES: the caller is revoked, with all of its credentials.
     UserRevoked => NotTrusted { why: "revoked user: " },
+    /// EACCES: a governor has erased the file's version. No credential reads it.
+    Erased => NotTrusted { why: "erased: " },
     /// ENOENT: the site of a mirror's source has no such volume, or does not share it. It does not say which.
     NoSource => NoVolume { what: "the mirror's source: " },
     /// EINVAL: a mirror's source cannot be mirrored yet, but will be without an operator's help.

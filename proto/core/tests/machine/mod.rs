@@ -6,6 +6,7 @@ mod bounds;
 mod clocks;
 mod clones;
 mod compact;
+mod erasures;
 mod fences;
 mod garbage;
 mod group;

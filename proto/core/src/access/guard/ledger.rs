@@ -17,7 +17,7 @@ use crate::namespace::records;
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 
-const MANIFEST: &str = "weft-release.json";
+pub(super) const MANIFEST: &str = "weft-release.json";
 /// A longer manifest is not searched.
 const MAX_SEARCHED_BYTES: usize = 64 << 10;
 
@@ -139,7 +139,12 @@ pub fn may_have_dependent(
     Ok(false)
 }
 
-fn descend(view: &dyn View, volume: VolumeId, mut at: Ino, names: &[&str]) -> Result<Option<Ino>, ViewError> {
+pub(super) fn descend(
+    view: &dyn View,
+    volume: VolumeId,
+    mut at: Ino,
+    names: &[&str],
+) -> Result<Option<Ino>, ViewError> {
     for name in names {
         let Ok(name) = Name::parse(name.to_string()) else { return Ok(None) };
         let Some(Dirent::Inode { ino, .. }) = records::dirent(view, volume, at, &name)? else { return Ok(None) };
@@ -149,7 +154,7 @@ fn descend(view: &dyn View, volume: VolumeId, mut at: Ino, names: &[&str]) -> Re
 }
 
 /// `None` unless all of the file is in its records.
-fn inline_text(view: &dyn View, volume: VolumeId, file: Ino) -> Result<Option<String>, ViewError> {
+pub(super) fn inline_text(view: &dyn View, volume: VolumeId, file: Ino) -> Result<Option<String>, ViewError> {
     let inode = records::named_inode(view, volume, file)?;
     let mut bytes = Vec::new();
     records::extents(view, volume, file, inode.generation, 0, |extent| match extent.body {

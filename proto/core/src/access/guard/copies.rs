@@ -1,0 +1,277 @@
+//! Finds a version, and the files that it was published from, in all volumes and snapshots of a space.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::erased::entries;
+use super::ledger::{MANIFEST, descend, inline_text};
+use super::{seen, split};
+use crate::governance::hints::Birth;
+use crate::ids::{Epoch, Ino, VolumeId};
+use crate::machine;
+use crate::name::{Name, XattrName};
+use crate::namespace::fail::Fail;
+use crate::namespace::flags::{HISTORY, record_name};
+use crate::namespace::inode::{Inode, Kind};
+use crate::namespace::layers::Layers;
+use crate::namespace::restrictions::Restriction;
+use crate::namespace::{records, snapshot};
+use crate::refusal::Refusal;
+use crate::time::Timestamp;
+use crate::view::{View, ViewError};
+
+/// On the directory of a version: the path of the artifacts that it was published from.
+pub const SOURCE_XATTR: &str = "user.weft.source";
+/// The most entries of a tree that is compared with another.
+const MAX_ENTRIES: u64 = 100_000;
+
+/// What a governor learns about a version, without the right to read it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VersionTrace {
+    /// Its directory; `None` if no volume or snapshot has that any more.
+    pub tree: Option<Birth>,
+    /// Whether that directory is erased.
+    pub is_erased: bool,
+    /// The path in its [`SOURCE_XATTR`], or else the URIs of its registration with MLflow.
+    pub sources: Vec<String>,
+    /// The hash of each file's path, and its size. `None` if there are too many, or they were not asked for.
+    pub files: Option<Vec<(u64, u64)>>,
+}
+
+/// A version's files in the tree that it was published from.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SourceCopies {
+    /// The volumes, and their snapshots, that have such files.
+    pub holders: Vec<(VolumeId, Option<Name>)>,
+    /// Some files have the same names, but another size or a later modification time. They are not erased.
+    pub has_changed_files: bool,
+}
+
+/// The result of [`find_source`].
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct SourceFiles {
+    /// For the governor.
+    pub copies: SourceCopies,
+    /// The files to erase.
+    pub files: BTreeSet<Birth>,
+    /// Their entries in the volume that was asked: the directory, the name and the file.
+    pub entries: Vec<(Ino, Name, Ino)>,
+}
+
+/// A volume as it is, or a snapshot.
+struct State<'a> {
+    volume: VolumeId,
+    snapshot: Option<Name>,
+    layers: Layers<'a>,
+}
+
+/// A regular file that is not empty.
+struct File {
+    parent: Ino,
+    /// Relative to its tree.
+    path: String,
+    birth: Birth,
+    size: u64,
+    mtime: Timestamp,
+}
+
+/// Finds a version of the ledger `dir`, also one that has left it. `registered` gives the sources in the text of a
+/// manifest; without it, neither sources nor files are listed.
+///
+/// # Errors
+/// The store failed. The inner error: ENOENT if the ledger has never had that version.
+pub fn trace_version(
+    view: &dyn View,
+    volume: VolumeId,
+    dir: Ino,
+    version: u64,
+    registered: Option<fn(&str) -> Vec<String>>,
+) -> Result<Result<VersionTrace, Refusal>, ViewError> {
+    let find = || -> Result<VersionTrace, Fail> {
+        // A clone numbers its versions and inodes by itself. It has this version only if it has this record.
+        let record = publication(&seen(view, volume, None)?, volume, dir, version)?;
+        let space = records::head(view, volume)?.space;
+        let name = version.to_string();
+        let trash = format!("trash-erased-{version}");
+        let all = states(view, volume)?;
+
+        // The trash comes last, because it may be incomplete.
+        for path in [vec![name.as_str()], vec![".staging", trash.as_str()]] {
+            for state in &all {
+                if state.has(record)?
+                    && let Some(ino) = descend(&state.layers, state.volume, dir, &path)?
+                {
+                    let tree = Birth { ino, time: state.inode(ino)?.btime };
+                    let is_erased = Restriction::of(view, space, tree)?.is_erased;
+                    let sources = registered.map(|parse| state.sources(ino, parse)).transpose()?.unwrap_or_default();
+                    let files = if registered.is_none() { None } else { split(state.files(ino))?.ok() };
+                    let files = files.map(|files| files.iter().map(|file| (file.key(), file.size)).collect());
+                    return Ok(VersionTrace { tree: Some(tree), is_erased, sources, files });
+                }
+            }
+        }
+        Ok(VersionTrace::default())
+    };
+    split(find())
+}
+
+/// Finds a version's files at `path` below `dir`. Publishing has checked that they did not change meanwhile, so each is
+/// the last one of its name and size from before the version.
+///
+/// # Errors
+/// The store failed. The inner error: a tree is too large.
+pub fn find_source(
+    view: &dyn View,
+    volume: VolumeId,
+    dir: Ino,
+    path: &str,
+    version: &VersionTrace,
+) -> Result<Result<SourceFiles, Refusal>, ViewError> {
+    let find = || -> Result<SourceFiles, Fail> {
+        let published = version.tree.ok_or(Refusal::NoEntry)?.time;
+        let sizes: BTreeMap<u64, u64> = version.files.iter().flatten().copied().collect();
+        let top = Birth { ino: dir, time: records::inode(&seen(view, volume, None)?, volume, dir)?.btime };
+        let all = states(view, volume)?;
+
+        let mut newest: BTreeMap<u64, (Timestamp, Birth)> = BTreeMap::new();
+        let mut changed = BTreeSet::new();
+        for state in &all {
+            for file in state.files_at(top, path)? {
+                let Some(size) = sizes.get(&file.key()) else { continue };
+                let written = file.mtime.max(file.birth.time);
+                let is_current = state.volume == volume && state.snapshot.is_none();
+                if written > published || is_current && file.size != *size {
+                    changed.insert(file.birth);
+                } else if file.size == *size && newest.get(&file.key()).is_none_or(|(known, _)| *known < written) {
+                    newest.insert(file.key(), (written, file.birth));
+                }
+            }
+        }
+
+        let files: BTreeSet<Birth> = newest.into_values().map(|(_, file)| file).collect();
+        let copies = SourceCopies { holders: Vec::new(), has_changed_files: !changed.is_empty() };
+        let mut found = SourceFiles { copies, files: &files - &changed, entries: Vec::new() };
+        for state in &all {
+            let mut held = state.files_at(top, path)?;
+            held.retain(|file| found.files.contains(&file.birth));
+            if !held.is_empty() {
+                found.copies.holders.push((state.volume, state.snapshot.clone()));
+            }
+
+            if state.volume == volume && state.snapshot.is_none() {
+                for file in held {
+                    let name = Name::parse(file.path.rsplit('/').next().unwrap_or_default().to_string())?;
+                    found.entries.push((file.parent, name, file.birth.ino));
+                }
+            }
+        }
+        Ok(found)
+    };
+    split(find())
+}
+
+/// The record of a version's publication in a ledger's history.
+fn publication(view: &dyn View, volume: VolumeId, dir: Ino, version: u64) -> Result<Birth, Fail> {
+    // The text of a record is part of the format, and quotes within its values are escaped.
+    let wanted = format!(r#""name":"{version}","old":null,"new":{{"directory":"#);
+    let history = descend(view, volume, dir, &[HISTORY])?.ok_or(Refusal::NoEntry)?;
+
+    for number in (1..=records::named_inode(view, volume, history)?.size).rev() {
+        if let Some(ino) = descend(view, volume, history, &[record_name(number).as_str()])?
+            && inline_text(view, volume, ino)?.is_some_and(|text| text.contains(&wanted))
+        {
+            return Ok(Birth { ino, time: records::named_inode(view, volume, ino)?.btime });
+        }
+    }
+    Err(Refusal::NoEntry.into())
+}
+
+/// All of a volume's space, with the deleted volumes that are still kept. The volume itself comes first.
+fn states(view: &dyn View, own: VolumeId) -> Result<Vec<State<'_>>, Fail> {
+    let space = records::head(view, own)?.space;
+    let mut volumes = machine::volume_list(view)?;
+    volumes.retain(|(_, of)| *of == space);
+    volumes.sort_by_key(|(volume, _)| *volume != own);
+
+    let mut all = Vec::new();
+    for (volume, _) in volumes {
+        // It is being purged.
+        let Ok(layers) = split(seen(view, volume, None))? else { continue };
+        all.push(State { volume, snapshot: None, layers });
+
+        let mut epoch = Epoch(0);
+        while let Some(next) = snapshot::above(view, volume, epoch)? {
+            epoch = next.epoch;
+            all.push(State { volume, snapshot: Some(next.name), layers: seen(view, volume, Some(epoch))? });
+        }
+    }
+    Ok(all)
+}
+
+impl State<'_> {
+    fn has(&self, birth: Birth) -> Result<bool, ViewError> {
+        Ok(records::inode_if(&self.layers, self.volume, birth.ino)?.is_some_and(|inode| inode.btime == birth.time))
+    }
+
+    fn inode(&self, ino: Ino) -> Result<Inode, ViewError> {
+        records::named_inode(&self.layers, self.volume, ino)
+    }
+
+    fn sources(&self, tree: Ino, registered: fn(&str) -> Vec<String>) -> Result<Vec<String>, Fail> {
+        if let Some(path) = records::xattr(&self.layers, self.volume, tree, &XattrName::parse(SOURCE_XATTR)?)? {
+            return Ok(vec![String::from_utf8_lossy(&path).into_owned()]);
+        }
+
+        let Some(manifest) = descend(&self.layers, self.volume, tree, &[MANIFEST])? else { return Ok(Vec::new()) };
+        Ok(inline_text(&self.layers, self.volume, manifest)?.as_deref().map(registered).unwrap_or_default())
+    }
+
+    /// The path may lead to a single file.
+    fn files_at(&self, top: Birth, path: &str) -> Result<Vec<File>, Fail> {
+        let names: Vec<&str> = path.split('/').filter(|name| !name.is_empty()).collect();
+        let found = if self.has(top)? { descend(&self.layers, self.volume, top.ino, &names)? } else { None };
+        let Some(ino) = found else { return Ok(Vec::new()) };
+
+        let inode = self.inode(ino)?;
+        if inode.kind == Kind::Directory {
+            return self.files(ino);
+        }
+        let name = names.last().copied().unwrap_or_default();
+        Ok(File::of(inode.parent, name.into(), ino, &inode).into_iter().collect())
+    }
+
+    fn files(&self, top: Ino) -> Result<Vec<File>, Fail> {
+        let mut files = Vec::new();
+        let mut dirs = vec![(top, String::new())];
+        let mut count = 0;
+        while let Some((dir, prefix)) = dirs.pop() {
+            count += self.inode(dir)?.size;
+            Refusal::check_size("the list of files to compare", count, MAX_ENTRIES)?;
+
+            for (name, ino) in entries(&self.layers, self.volume, dir)? {
+                let inode = self.inode(ino)?;
+                if inode.kind == Kind::Directory {
+                    dirs.push((ino, format!("{prefix}{name}/")));
+                } else {
+                    files.extend(File::of(dir, format!("{prefix}{name}"), ino, &inode));
+                }
+            }
+        }
+        Ok(files)
+    }
+}
+
+impl File {
+    fn of(parent: Ino, path: String, ino: Ino, inode: &Inode) -> Option<File> {
+        let file = File { parent, path, birth: Birth { ino, time: inode.btime }, size: inode.size, mtime: inode.mtime };
+        (inode.kind == Kind::File && inode.size > 0).then_some(file)
+    }
+
+    fn key(&self) -> u64 {
+        xxh3_64(self.path.as_bytes())
+    }
+}
