@@ -54,6 +54,7 @@ mod deprecated;
 mod diff;
 mod drain;
 pub mod env;
+pub mod erasures;
 mod error;
 mod expiry;
 #[cfg(test)]

@@ -198,7 +198,7 @@ fn hint_for(error: &Error) -> Option<String> {
              waits longer)"
         }
         Error::Refused(refusal) => match refusal {
-            _ if refusal.reason() == Reason::NoSource => return None,
+            _ if matches!(refusal.reason(), Reason::NoSource | Reason::Erased) => return None,
             _ if refusal.reason() == Reason::Stalled => {
                 "only the wait has ended: the work goes on by itself once the cause is gone"
             }

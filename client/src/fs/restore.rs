@@ -20,7 +20,7 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::Found;
 use weft_core::namespace::snapshot::{DIRECTORY, Snapshot};
 use weft_core::namespace::switch::Revision;
-use weft_core::refusal::Refusal;
+use weft_core::refusal::{Reason, Refusal};
 
 use super::compare::Comparison;
 use super::error::at;
@@ -70,7 +70,7 @@ impl Fs {
     ///
     /// # Errors
     /// No snapshot has the path; another file is at it (EEXIST); the copy would lose a policy that the caller cannot
-    /// attach.
+    /// attach. Files were erased (EACCES); all others have then been restored.
     pub async fn restore(&self, path: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
         let path = path.as_ref();
         let (live, names, shown) = self.split_at_volume(path).await?;
@@ -91,6 +91,7 @@ impl Fs {
             now: live.0,
             options,
             links: Mutex::default(),
+            erased: Mutex::default(),
             restored: Mutex::new(restored),
         };
 
@@ -114,6 +115,12 @@ impl Fs {
 
         for (source, ino) in parents.iter().rev() {
             job.set_attributes(source, *ino).await.map_err(at(&target))?;
+        }
+
+        let erased = job.erased.into_inner();
+        if let Some(first) = erased.iter().min() {
+            let why = format!("such files were left out ({}), and all others restored", erased.len());
+            return Err(Error::new(first.as_path(), Refusal::new(Reason::Erased, why)));
         }
 
         let restored = job.restored.into_inner();
@@ -212,6 +219,8 @@ struct Job<'a> {
     options: &'a RestoreOptions,
     /// The copies of files with several names.
     links: Mutex<BTreeMap<Ino, Ino>>,
+    /// The files that were left out.
+    erased: Mutex<Vec<PathBuf>>,
     restored: Mutex<Restored>,
 }
 
@@ -295,7 +304,13 @@ impl Job<'_> {
     /// Restores one entry. Returns a directory that has yet to be filled.
     async fn restore(&self, item: Item) -> Result<Option<Dir>> {
         let path = item.path.clone();
-        self.restore_entry(item).await.map_err(at(&path))
+        match self.restore_entry(item).await {
+            Err(error) if error.reason() == Reason::Erased => {
+                self.erased.lock().push(path);
+                Ok(None)
+            }
+            restored => restored.map_err(at(&path)),
+        }
     }
 
     async fn restore_entry(&self, item: Item) -> crate::Result<Option<Dir>> {

@@ -243,8 +243,8 @@ Examples:
     },
     /// Remove a version although other releases were made from it. For the roles admin and governance
     ///
-    /// Its aliases go too. The lineage of those releases then says who erased it, and when. Snapshots, pins, clones and
-    /// mirrors keep their copies: this lists them.
+    /// Its aliases go too, and the same files in its run. The lineage of those releases then says who erased it, and
+    /// when. Copies in snapshots, pins and clones become unreadable: this lists where their bytes remain.
     #[command(after_help = "\
 Examples:
   weft dataset erase /datasets/sales@3 --dry-run

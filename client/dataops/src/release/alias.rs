@@ -40,7 +40,10 @@ impl Releases {
                 let expected = state(expected);
                 return Err(Error::Conflict(format!("{path}@{alias} is {now}, not {expected}: it was left unchanged")));
             }
-            ledger.resolve(&to.map_or_else(|| Ref::Alias(alias.into()), Ref::Version)).await?;
+            match to {
+                Some(version) => ledger.resolve(&Ref::Version(version)).await?,
+                None => ledger.resolve_entry(&Ref::Alias(alias.into())).await?,
+            };
 
             let moved = match to == previous {
                 true => Ok(()),

@@ -5,9 +5,11 @@
 use std::collections::BTreeSet;
 
 use serde::Serialize;
+use weft_client::erasures::VersionTrace;
 use weft_client::fs::Fs;
 use weft_client::governance::governs;
-use weft_client::{Attr, Found, Ino, Refusal, Volume};
+use weft_client::{Attr, Found, Ino, Refusal, Timestamp, Volume};
+use weft_core::governance::audit::MAX_TEXT;
 
 use super::ledger::{Ledger, STAGING};
 use super::resolve::{self, Staging};
@@ -31,6 +33,8 @@ pub struct ErasePlan {
     /// The releases that were made from it, directly or not, each as `PATH@VERSION` with its present path. Further
     /// words describe one that has no path here, is at another site, or is unresolved.
     pub affected: Vec<String>,
+    /// The directories in a run or logged model from which the same files are removed.
+    pub artifacts: Vec<String>,
     /// What still holds its bytes afterwards.
     pub holders: Vec<Holder>,
     /// What could not be checked or done.
@@ -110,7 +114,17 @@ impl Releases {
     pub async fn plan_erase(&self, path: &str, version: u64) -> Result<ErasePlan> {
         let ledger = self.ledger_to_erase(path).await?;
         let manifest = permitted(optional(Manifest::read(&self.fs, &join(&ledger.path, version)).await))?.flatten();
-        ledger.plan_erase(&ledger.tree(version).await?, manifest.as_ref()).await
+        let tree = ledger.tree(version).await?;
+        let mut plan = ledger.plan_erase(&tree, manifest.as_ref()).await?;
+        if let Some(trace) = &tree.trace {
+            Box::pin(ledger.erase_run_copies(trace, None, &mut plan)).await?;
+        }
+        Ok(plan)
+    }
+
+    /// The erased versions whose directories a snapshot, a clone or a rollback has kept. Other calls leave them out.
+    pub async fn erased_versions(&self, path: &str) -> Result<Vec<u64>> {
+        Ok(self.ledger(path).await?.erased().await?.into_iter().collect())
     }
 
     /// Removes a version, its aliases and its files, although releases depend on it. Their lineage then says who erased
@@ -119,7 +133,7 @@ impl Releases {
         let ledger = self.ledger_to_erase(path).await?;
         let path = &ledger.path;
         let tree = ledger.tree(version).await?;
-        if tree.attr.is_none() && Erasure::find(&self.fs, path, version, None).await?.is_none() {
+        if tree.born().is_none() && Erasure::find(&self.fs, path, version, None).await?.is_none() {
             let remedy = "--dry-run lists what still holds its bytes";
             return Err(Error::NotFound(format!("{path}@{version} has been retired: {remedy}")));
         }
@@ -128,6 +142,13 @@ impl Releases {
         let described =
             permitted(optional(Info::read_with_provenance(&self.fs, &join(path, version)).await))?.flatten();
         let mut plan = ledger.plan_erase(&tree, manifest.as_ref()).await?;
+
+        // Only the version names its run, so that comes first, unless the leader will refuse the version.
+        let mirror = ledger.volume.mirror_state(self.fs.cred()).await.at(path)?.target;
+        let is_refused = mirror.is_some_and(|it| it.follows()) || reason.trim().is_empty() || reason.len() > MAX_TEXT;
+        if !is_refused && let Some(trace) = &tree.trace {
+            Box::pin(ledger.erase_run_copies(trace, Some(reason), &mut plan)).await?;
+        }
 
         let mut erasure = weft_client::releases::Erasure::default();
         erasure.path = path.clone();
@@ -182,29 +203,63 @@ struct Tree {
     ino: Ino,
     /// `None` once it is gone from this volume.
     attr: Option<Attr>,
+    /// `None` below feature level 12.
+    trace: Option<VersionTrace>,
+}
+
+impl Tree {
+    fn born(&self) -> Option<Timestamp> {
+        let traced = self.trace.as_ref().and_then(|trace| trace.tree);
+        self.attr.as_ref().map(|attr| attr.btime).or(traced.map(|tree| tree.time))
+    }
 }
 
 impl Ledger {
+    async fn trace(&self, version: u64) -> Result<Option<VersionTrace>> {
+        let traced = self.volume.trace_version(self.fs.cred(), self.ino, version).await.at(&self.path);
+        let Some(mut trace) = optional(traced)?.flatten() else { return Ok(None) };
+
+        // Weft 0.2.1 names the run only in the manifest, and the leader cannot read a long one.
+        if trace.sources.is_empty() {
+            let read = permitted(optional(Info::read_with_provenance(&self.fs, &join(&self.path, version)).await))?;
+            if let Some(from) = read.flatten().and_then(|(_, provenance)| provenance.registration) {
+                trace.sources = vec![from.source, format!("models:/{}", from.model_id)];
+            }
+        }
+        Ok(Some(trace))
+    }
+
     async fn tree(&self, version: u64) -> Result<Tree> {
+        let trace = Box::pin(self.trace(version)).await?;
         let trash = join(&join(&self.path, STAGING), format!("trash-erased-{version}"));
         let attr = match optional(self.version_dir(version).await)? {
             None => permitted(optional(self.fs.metadata(trash).await))?.flatten(),
             attr => attr,
         };
         if let Some(attr) = attr {
-            return Ok(Tree { version, ino: attr.ino, attr: Some(attr) });
+            return Ok(Tree { version, ino: attr.ino, attr: Some(attr), trace });
+        }
+        if let Some(tree) = trace.as_ref().and_then(|trace| trace.tree) {
+            return Ok(Tree { version, ino: tree.ino, attr: None, trace });
         }
 
         let last = permitted(self.last_record_of(version).await)?.flatten();
         let ino = last.and_then(|(_, record)| record.removed_directory());
+        // No copy is left, and the history is closed to this governor. No directory has the number 0.
+        let ino = ino.or(trace.as_ref().map(|_| 0));
         let ino = ino.ok_or_else(|| Error::NotFound(format!("{} has no version {version}", self.path)))?;
-        Ok(Tree { version, ino: Ino(ino), attr: None })
+        Ok(Tree { version, ino: Ino(ino), attr: None, trace })
     }
 
     async fn plan_erase(&self, tree: &Tree, manifest: Option<&Manifest>) -> Result<ErasePlan> {
         let mut plan = ErasePlan { path: self.path.clone(), version: tree.version, ..ErasePlan::default() };
         plan.aliases = permitted(self.names().await)?.unwrap_or_default().aliases_of(tree.version);
         self.find_descendants(tree, manifest, &mut plan).await?;
+
+        if tree.trace.is_none() {
+            let remedy = "run `weft cluster upgrade`, and erase it again";
+            plan.warnings.push(format!("its copies in snapshots, clones and runs stay readable: {remedy}"));
+        }
 
         let relatives = self.volume.relatives().await.at(&self.path)?;
         for volume in [self.volume.clone()].into_iter().chain(relatives) {
@@ -233,7 +288,7 @@ impl Ledger {
 
     /// Breadth first.
     async fn find_descendants(&self, tree: &Tree, manifest: Option<&Manifest>, plan: &mut ErasePlan) -> Result<()> {
-        let born = tree.attr.as_ref().map(|attr| attr.btime);
+        let born = tree.born();
         let digest = manifest.map(|manifest| manifest.info.digest.clone());
         let wanted = Wanted { ledger: self, version: tree.version, dir: tree.ino, born, digest };
         let mut found = resolve::dependents(&wanted, Staging::Skip).await?;
@@ -263,8 +318,9 @@ impl Ledger {
         let cred = self.fs.cred();
         let name = &volume.info().name;
         // A clone numbers its versions and its inodes by itself.
-        let is_it =
-            |found: &Attr| found.ino == tree.ino && tree.attr.as_ref().is_none_or(|own| own.btime == found.btime);
+        let is_it = |found: &Attr| {
+            found.ino == tree.ino && tree.born().map_or(tree.trace.is_none(), |born| born == found.btime)
+        };
         let has_tree = async |volume: &Volume| match volume
             .lookup(cred, self.ino, path::name(&tree.version.to_string())?)
             .await

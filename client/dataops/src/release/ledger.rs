@@ -48,10 +48,16 @@ pub(crate) struct Ledger {
 #[derive(Default)]
 pub(super) struct Names {
     pub(super) versions: BTreeSet<u64>,
+    /// Not among `versions`. A snapshot, a clone or a rollback has kept their directories.
+    pub(super) erased: BTreeSet<u64>,
     pub(super) aliases: BTreeMap<String, u64>,
 }
 
 impl Names {
+    pub(super) fn with_erased(&self) -> BTreeSet<u64> {
+        &self.versions | &self.erased
+    }
+
     pub(super) fn aliases_of(&self, version: u64) -> Vec<String> {
         self.aliases.iter().filter(|(_, target)| **target == version).map(|(name, _)| name.clone()).collect()
     }
@@ -139,7 +145,15 @@ impl Ledger {
                 names.aliases.insert(alias.into(), version);
             }
         }
+
+        names.erased = self.erased().await?;
+        names.versions = &names.versions - &names.erased;
         Ok(names)
+    }
+
+    pub(super) async fn erased(&self) -> Result<BTreeSet<u64>> {
+        let erased = Box::pin(self.volume.erased_versions(self.fs.cred(), self.ino)).await;
+        Ok(erased.at(&self.path)?.into_iter().collect())
     }
 
     /// The version that an alias points to.
@@ -158,8 +172,27 @@ impl Ledger {
         Ok(self.names().await?.versions.into_iter().collect())
     }
 
-    /// The number of an existing version.
+    /// The number of an existing version that is not erased. `latest` passes over those that are.
     pub(crate) fn resolve<'a>(&'a self, at: &'a Ref) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let version = self.resolve_entry(at).await?;
+            if !self.erased().await?.contains(&version) {
+                return Ok(version);
+            }
+            if matches!(at, Ref::Alias(alias) if alias == LATEST)
+                && let Some(newest) = self.versions().await?.pop()
+            {
+                return Ok(newest);
+            }
+
+            let erasure = Erasure::find(&self.fs, &self.path, version, None).await?;
+            let by = erasure.map(|Erasure { by, time }| format!(" by {by} at {time}")).unwrap_or_default();
+            Err(Error::NotFound(format!("{}@{version} has been erased{by}", self.path)))
+        })
+    }
+
+    /// The number of a version whose directory exists.
+    pub(super) fn resolve_entry<'a>(&'a self, at: &'a Ref) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let path = &self.path;
             let kind = self.kind;
@@ -268,7 +301,7 @@ impl Ledger {
     /// The caller holds the lock.
     pub(super) async fn numbering(&self) -> Result<Numbering> {
         let published = self.publication(u64::MAX).await?.and_then(|event| event.version);
-        let listed = self.names().await?.versions.pop_last();
+        let listed = self.names().await?.with_erased().pop_last();
         let last = published.max(listed).unwrap_or(0);
 
         let (rolled_back, skip) = self.volume.numbering(self.ino).await.at(&self.path)?;

@@ -109,6 +109,8 @@ impl Releases {
     /// Reads every file of a version, in the cluster or in a local copy, and compares it with the manifest.
     pub async fn verify(&self, release: &Release, copy: Option<&Path>) -> Result<Vec<Mismatch>> {
         let manifest = Manifest::read(&self.fs, &release.directory()).await?;
+        // The manifest of an erased version is still readable, and would vouch for a cached copy.
+        super::Ledger::open(&self.fs, &release.path).await?.resolve(&super::Ref::Version(release.info.version)).await?;
 
         // A copy need not have the manifest, but one that it has must be right.
         let copied = copy.and_then(|dir| std::fs::read(dir.join(MANIFEST)).ok());

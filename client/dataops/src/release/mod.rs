@@ -31,6 +31,7 @@ mod reference;
 mod register;
 mod resolve;
 mod retire;
+mod run_copy;
 mod source;
 mod staging;
 mod tree;

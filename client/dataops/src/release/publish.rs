@@ -194,6 +194,7 @@ impl Releases {
             warnings.extend(pins::take(staged, &info.inputs, &provenance.identities).await?);
 
             let root = listing.root.clone();
+            staged.set_source(&root).await?;
             let previous = previous(ledger).await?;
             let progress = &*self.progress;
             let upload = Upload { staged, root: &root, previous, blobs: HashMap::new(), progress, uploaded: 0.into() };
@@ -306,7 +307,7 @@ async fn commit(staged: &Staged, info: &Info, mut revision: Revision, alias: Opt
 
 /// The newest version's files, if this user can read them.
 async fn previous(ledger: &Ledger) -> Result<Previous> {
-    let Some(version) = ledger.alias(LATEST).await? else { return Ok(Previous::default()) };
+    let Some(version) = optional(ledger.resolve(&super::Ref::latest()).await)? else { return Ok(Previous::default()) };
     let dir = join(&ledger.path, version);
     // Sharing only saves space, so an unreadable version must not prevent the next one.
     Ok(Manifest::read(&ledger.fs, &dir).await.map(|manifest| Previous::new(dir, manifest.files)).unwrap_or_default())

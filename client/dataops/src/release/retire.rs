@@ -135,12 +135,13 @@ impl Releases {
         let releases = self.clone();
         let work = move || async move {
             let names = ledger.names().await?;
-            for version in &names.versions {
+            let versions = names.with_erased();
+            for version in &versions {
                 check_unneeded(&ledger, &names, *version, |user| !user.is_in(&ledger)).await?;
             }
 
             // A version can only depend on earlier ones.
-            for version in names.versions.iter().rev() {
+            for version in versions.iter().rev() {
                 releases.move_to_trash(&ledger, *version, Force::No).await?;
                 releases.finish_retiring(&ledger).await?;
             }
@@ -173,7 +174,7 @@ impl Releases {
 
     async fn end_ledger(&self, path: &str) -> Result<Vec<String>> {
         let ledger = self.ledger(path).await?;
-        let versions = ledger.names().await?.versions;
+        let versions = ledger.names().await?.with_erased();
         if let Some(oldest) = versions.first() {
             let count = versions.len();
             let kind = self.kind;
@@ -232,7 +233,7 @@ impl Retirement<'_> {
             let expect = Expect::Directory(ledger.revision().await?);
             let dependents = Revision::from(&ledger.fs.metadata(join(&ledger.path, DEPENDENTS)).await?);
 
-            ledger.resolve(&Ref::Version(version)).await?;
+            ledger.resolve_entry(&Ref::Version(version)).await?;
             let names = ledger.names().await?;
             check_unneeded(ledger, &names, version, |user| force == Force::No || !user.can_be_overridden()).await?;
 

@@ -16,6 +16,7 @@ mod registry;
 mod run;
 mod runs;
 mod search;
+mod sources;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,6 +33,7 @@ pub use self::register::NewVersion;
 pub use self::registry::{RegisteredModel, Stage, Version};
 pub use self::run::{Batch, NAME_TAG, NOTE_TAG, PARENT_TAG, Run, Status};
 pub use self::search::{DatasetFilter, Order, Page, Search, View};
+pub(crate) use self::sources::{experiment_of, source_path};
 use crate::RevisionCache;
 use crate::error::Result;
 use crate::path;

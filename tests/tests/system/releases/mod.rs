@@ -3,6 +3,7 @@
 mod dependents;
 mod endpoint;
 mod environments;
+mod erased;
 mod governed;
 mod immutable;
 mod lifecycle;

@@ -78,9 +78,10 @@ pub(super) async fn erase(
 fn erasure(plan: &ErasePlan, verb: &str) -> String {
     let aliases = plan.aliases.iter().map(|alias| ("  alias", alias.clone()));
     let affected = plan.affected.iter().map(|release| ("  affects", release.clone()));
+    let artifacts = plan.artifacts.iter().map(|path| ("  with its files in", path.clone()));
     let holders = plan.holders.iter().map(|each| ("  still held by", format!("{} {}", each.kind.name(), each.name)));
 
-    let rows = fields(aliases.chain(affected).chain(holders));
+    let rows = fields(aliases.chain(artifacts).chain(affected).chain(holders));
     let end = if plan.holders.is_empty() && plan.warnings.is_empty() {
         "no snapshot, pin, clone or mirror holds its bytes\n"
     } else {

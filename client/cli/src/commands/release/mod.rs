@@ -162,6 +162,9 @@ async fn list(releases: &Releases, args: ListArgs, json: bool) -> Result<(), Fai
         }
         versions => versions.doing("list")?,
     };
+    for version in releases.erased_versions(path).await.doing("list")? {
+        output::note(format!("version {version} is erased: `erase` or `retire` removes what is left of it"));
+    }
 
     let mut query = Query::default();
     query.filters = args.filters;

@@ -1,0 +1,62 @@
+//! Erased versions, and their copies. `weft_dataops` has the same by path.
+
+pub use weft_core::access::guard::{SourceCopies, VersionTrace};
+use weft_core::entry::Cred;
+use weft_core::governance::{GovernAnswer, VolumeAsk};
+use weft_core::ids::Ino;
+
+use crate::error::Result;
+use crate::governance::{is_too_new, unexpected};
+use crate::volume::Volume;
+
+impl Volume {
+    /// The erased versions that a directory of releases still has, as in a snapshot or after a rollback. Look into the
+    /// directory first: this asks only once a reply has shown that the space is guarded or has erasures.
+    pub async fn erased_versions(&self, cred: &Cred, dir: Ino) -> Result<Vec<u64>> {
+        if !self.client.shared.servers.is_guarded(self.info.space) {
+            return Ok(Vec::new());
+        }
+
+        let epoch = Some(self.epoch()).filter(|epoch| epoch.0 != 0);
+        match self.ask(cred, VolumeAsk::ErasedVersions { epoch, dir }).await {
+            Ok(GovernAnswer::ErasedVersions(all)) => Ok(all),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Finds a version, also one that only snapshots or clones have. `None` below feature level 12.
+    ///
+    /// # Errors
+    /// EACCES unless the caller governs the volume; ENOENT if the directory has never had that version.
+    pub async fn trace_version(&self, cred: &Cred, dir: Ino, version: u64) -> Result<Option<VersionTrace>> {
+        match self.ask(cred, VolumeAsk::TraceVersion { dir, version }).await {
+            Ok(GovernAnswer::VersionTrace(trace)) => Ok(Some(trace)),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Finds the files at `path` below `dir` that a version was published from and, with a reason, erases them.
+    /// Idempotent.
+    ///
+    /// # Errors
+    /// EACCES unless the caller governs the volume.
+    pub async fn erase_source(
+        &self,
+        cred: &Cred,
+        dir: Ino,
+        path: &str,
+        version: &VersionTrace,
+        reason: Option<&str>,
+    ) -> Result<SourceCopies> {
+        let reason = reason.map(String::from);
+        let version = Box::new(version.clone());
+        match self.ask(cred, VolumeAsk::EraseSource { dir, path: path.into(), version, reason }).await? {
+            GovernAnswer::SourceCopies(copies) => Ok(copies),
+            _ => Err(unexpected()),
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! An erasure holds in every copy of the version.
+
+use weft_tests::Cluster;
+
+#[test]
+fn no_snapshot_clone_or_rollback_brings_an_erased_version_back() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run(
+        "weft volume create v; for n in 1 2 3; do seq $n 9999 >f; weft dataset publish f /v/d; done
+        weft snapshot create v@s; weft volume clone v@s c; weft dataset retire /v/d@2
+        for n in 2 3; do weft dataset erase /v/d@$n --reason asked; done",
+    );
+    for command in ["cat /v/.snapshot/s/d/2/f", "cat /c/d/3/f", "restore /v/d --from s --to /v/again"] {
+        shell.fails(&format!("weft {command}"), "erased");
+    }
+    shell.run("weft cat /v/again/1/f; weft snapshot rollback v@s --discard-releases");
+
+    shell.fails("weft dataset show /v/d@3", "erased by");
+    assert_eq!(shell.json("weft dataset show /v/d --json")["version"], 1);
+    shell.run(
+        "weft dataset publish f /v/d; weft dataset verify /v/d@4
+        weft dataset retire /v/d@2; weft dataset erase /v/d@3 --reason again; ! weft stat /v/d/3",
+    );
+}
+
+#[test]
+fn the_files_in_the_run_go_too_although_the_governor_may_not_read_them() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let run = "7/runs/00000007ffffffffffffffffffffffff/artifacts";
+    admin.run(&format!(
+        "weft volume create v; weft mkdir -p /v/{run}; echo 1 >f; weft put f /v/{run}/weights
+        weft model publish weft:/v/{run} /v/m; weft put f /v/{run}/notes; weft snapshot create v@s
+        weft policy create p --read r:admin --write r:admin; weft policy attach p /v/7; weft policy attach p /v/m
+        weft user add maria --uids '*' --role governance --out maria"
+    ));
+    let maria = admin.clone().with("WEFT_CREDENTIAL", admin.directory.join("maria"));
+
+    assert_eq!(maria.json("weft model erase /v/m@1 --reason asked --json")["artifacts"][0], format!("/v/{run}"));
+    assert_eq!(admin.run(&format!("weft ls /v/{run}")), "notes");
+    admin.fails(&format!("weft cat /v/.snapshot/s/{run}/weights"), "erased");
+    assert_eq!(maria.json("weft model erase /v/m@1 --dry-run --json")["holders"][0]["name"], "v@s");
+}
