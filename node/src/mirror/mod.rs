@@ -37,6 +37,7 @@ mod policies;
 mod prefetch;
 mod quic;
 mod replicate;
+mod restrictions;
 mod serve;
 mod share;
 pub(crate) mod standby;

@@ -8,6 +8,7 @@ use weft_core::governance::{Change, GovernAnswer, GovernAsk};
 use weft_core::ids::VolumeId;
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::frame::{MirrorResponse, Offered};
+use weft_core::mirror::restrictions::check_unrestricted;
 use weft_core::refusal::Refusal;
 use weft_core::site::{ClusterMap, Volume};
 
@@ -36,6 +37,11 @@ impl Mirrors {
         offered: Offered,
         peer: FeatureLevel,
     ) -> Result<MirrorResponse, Refusal> {
+        if peer < FeatureLevel::REFERENCES {
+            group
+                .read_local(|view| check_unrestricted(view, volume.id, offered.base.epoch, offered.latest.epoch))??;
+        }
+
         let map = self.map.get();
         let policies = group.read_local(|view| guard::for_mirror(view, &map.volumes, volume.id))??;
         let tenant = self.site.key_store.as_ref().filter(|_| volume.tenant.0 != 0).map(|key_store| {

@@ -152,7 +152,9 @@ async fn answer(
         Ok(MirrorRequest::ChunkByOrigin { len, .. }) => ((i32::MAX / 2).saturating_sub(place), (*len).min(MAX_CHUNK)),
         Ok(MirrorRequest::Digest { len, .. }) => (i32::MAX, (*len).min(MAX_CHUNK)),
         Ok(MirrorRequest::Later { .. }) => (i32::MAX - 1 - place, PAGE),
-        Ok(MirrorRequest::Page { .. } | MirrorRequest::Catalog { .. }) => (i32::MAX, PAGE),
+        Ok(MirrorRequest::Page { .. } | MirrorRequest::Catalog { .. } | MirrorRequest::Restrictions { .. }) => {
+            (i32::MAX, PAGE)
+        }
         Ok(MirrorRequest::Image { .. }) => (-place, MAX_CHUNK),
         _ => (i32::MAX, 0),
     };
@@ -227,6 +229,10 @@ impl Mirrors {
         let strange =
             || Refusal::NotTrusted { why: format!("site {} no longer trusts the caller", self.map.get().name) };
         let peer = self.peer(link.site).ok_or_else(strange)?;
+        if link.level() < FeatureLevel::REFERENCES {
+            self.check_older_peer(&peer, &ask)?;
+        }
+
         let wants_named = matches!(ask, MirrorRequest::OfferNamed(_));
         let is_lazy = matches!(ask, MirrorRequest::OfferLazy(_));
         let response = match ask {
@@ -292,7 +298,11 @@ impl Mirrors {
                 let sums = if copy.chunk == origin { sums } else { block_sums(origin, 0, &data) };
                 return Ok((MirrorResponse::Chunk { sums, packed: packs && compress::is_compressible(&data) }, data));
             }
+            MirrorRequest::Restrictions { volume, .. } | MirrorRequest::CheckUnrestricted { volume, .. } => {
+                Box::pin(self.serve_restrictions(&peer, volume, ask)).await?
+            }
             MirrorRequest::Volumes
+            | MirrorRequest::Inheritance { .. }
             | MirrorRequest::WasDeleted { .. }
             | MirrorRequest::Catalog { .. }
             | MirrorRequest::Policies { .. }
@@ -386,7 +396,7 @@ impl Mirrors {
         self.map.get().volumes.iter().filter(|volume| volume.name == name).find(is_followed).cloned()
     }
 
-    fn numbered(&self, peer: &PeerSite, id: VolumeId) -> Result<Volume, Refusal> {
+    pub(super) fn numbered(&self, peer: &PeerSite, id: VolumeId) -> Result<Volume, Refusal> {
         self.open(peer, |volume| volume.id == id, &id.to_string())
     }
 

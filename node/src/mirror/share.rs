@@ -7,6 +7,7 @@ use weft_core::ids::{GroupId, Ino, SlotId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::{self, MirrorStep};
+use weft_core::namespace::restrictions::RestrictionSummary;
 use weft_core::refusal::Refusal;
 use weft_core::site::Volume;
 use weft_core::site::peers::PeerSite;
@@ -28,6 +29,7 @@ impl Mirrors {
         let volume = match &ask {
             MirrorRequest::Catalog { volume, .. }
             | MirrorRequest::Policies { volume }
+            | MirrorRequest::Inheritance { volume }
             | MirrorRequest::Depend { volume, .. }
             | MirrorRequest::Dependents { volume, .. }
             | MirrorRequest::FindCycle { volume, .. }
@@ -50,6 +52,7 @@ impl Mirrors {
                 })
             }
             MirrorRequest::Policies { .. } => self.policies_in(&group, &volume).map(MirrorResponse::Policies),
+            MirrorRequest::Inheritance { .. } => self.inheritance_in(&group, &volume),
             MirrorRequest::Depend { dependents, .. } => self.add_dependents(peer, volume.slot, dependents).await,
             MirrorRequest::Dependents { report, .. } => self.accept_dependents(peer, &volume, &group, *report).await,
             MirrorRequest::FindCycle { waiting, .. } => {
@@ -129,6 +132,24 @@ impl Mirrors {
         let rules = key_store.rules.get();
         let used = rules.policies.iter().filter(|policy| bounds.iter().any(|bound| bound.policy() == policy.name));
         Ok(used.cloned().collect())
+    }
+
+    fn inheritance_in(&self, group: &Group, volume: &Volume) -> Result<MirrorResponse, Refusal> {
+        let Some(key_store) = &self.site.key_store else {
+            return Ok(MirrorResponse::Inheritance { inherited: Vec::new(), strict: Vec::new() });
+        };
+        let attached = self.policies_in(group, volume)?;
+        let mut names = group.read_local(|view| RestrictionSummary::of(view, volume.space))?.policies;
+        names.retain(|name| attached.iter().all(|policy| policy.name != *name));
+
+        // A subscriber would give another tenant's policy to the mirror's tenant, and so admit other people.
+        let rules = key_store.rules.get();
+        let mut inherited: Vec<Policy> = names.iter().filter_map(|name| rules.policy(name)).cloned().collect();
+        inherited.retain(|policy| policy.tenant.0 == 0 || policy.tenant == volume.tenant);
+
+        let mut strict = key_store.rules.strict().to_vec();
+        strict.retain(|name| attached.iter().chain(&inherited).any(|policy| policy.name == *name));
+        Ok(MirrorResponse::Inheritance { inherited, strict })
     }
 
     /// A dependent is only a hint, which its manifest must confirm. That can be read only if this site subscribes in turn.

@@ -192,6 +192,7 @@ impl Step {
             Step::Mirror { step, .. } => step.level(),
             Step::Locate { step, .. } => step.level(),
             Step::Fence { .. } | Step::SwapSettings { .. } => FeatureLevel::REFERENCES,
+            Step::NoteRestrictions { .. } => FeatureLevel::REFERENCES,
             Step::RewindClock => FeatureLevel::HANDOVER,
             Step::IndexNames | Step::HoldSnapshot { .. } | Step::EndHold { .. } => FeatureLevel::REFERENCES,
             Step::Restrict { .. } => FeatureLevel::REFERENCES,
@@ -292,6 +293,7 @@ impl SiteCommand {
                 FeatureLevel::SIGN_IN
             }
             SiteCommand::Storage(command) if command.needs_handover() => FeatureLevel::HANDOVER,
+            SiteCommand::Govern { change: Change::FollowPolicy { .. }, .. } => FeatureLevel::REFERENCES,
             SiteCommand::Storage(_) | SiteCommand::Govern { change: Change::TakePolicy { .. }, .. } => {
                 FeatureLevel::LOCATORS
             }
@@ -467,6 +469,8 @@ impl MirrorResponse {
             | MirrorResponse::Enrolled(_)
             | MirrorResponse::Deleted(_)
             | MirrorResponse::Cycle(_)
+            | MirrorResponse::Restrictions { .. }
+            | MirrorResponse::Inheritance { .. }
             | MirrorResponse::Packed { .. } => return self,
         };
         let needed = highest(deltas.iter().map(Delta::level));

@@ -185,6 +185,9 @@ fn apply_own<'a>(
         Command::Step(Step::Mirror { volume, step }) => {
             return step_on(view, now, *volume, |tx| mirror::step::step(tx, step));
         }
+        Command::Step(Step::NoteRestrictions { volume, cursor }) => {
+            return step_on(view, now, *volume, |tx| Ok(crate::mirror::restrictions::note(tx, *cursor)));
+        }
         Command::Step(Step::Rebind { volume, change }) => {
             return step_on(view, now, *volume, |tx| crate::namespace::bindings::rebind(tx, change));
         }

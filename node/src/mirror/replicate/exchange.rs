@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use weft_core::governance::catalog::CatalogEntry;
 use weft_core::governance::{Change, GovernAsk, Policy};
 use weft_core::ids::{GroupId, Ino, SlotId};
+use weft_core::level::FeatureLevel;
 use weft_core::mirror::DestinationState;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::lazy::{self, Report};
@@ -45,6 +46,14 @@ struct Page {
     /// The directory of its last entry; `None` for the empty page at the end.
     last: Option<Ino>,
     entries: u32,
+}
+
+/// The policies that apply in the source.
+struct Policies {
+    attached: Vec<Policy>,
+    inherited: Vec<Policy>,
+    /// `None` if either site is too old for that.
+    strict: Option<Vec<String>>,
 }
 
 impl Exchange {
@@ -118,10 +127,20 @@ impl Replicator {
         }
     }
 
-    async fn policies(&mut self, target: &DestinationState) -> Result<Vec<Policy>, Refusal> {
-        match self.ask(target, &MirrorRequest::Policies { volume: target.volume.clone() }).await? {
-            MirrorResponse::Policies(policies) => Ok(policies),
-            _ => Err(unexpected()),
+    async fn policies(&mut self, target: &DestinationState) -> Result<Policies, Refusal> {
+        let ask = MirrorRequest::Policies { volume: target.volume.clone() };
+        let MirrorResponse::Policies(attached) = self.ask(target, &ask).await? else { return Err(unexpected()) };
+        let policies = Policies { attached, inherited: Vec::new(), strict: None };
+        if self.mirrors.site.key_store.is_none() || self.group.cluster_level() < FeatureLevel::REFERENCES {
+            return Ok(policies);
+        }
+
+        match self.ask_unless_older(target, &MirrorRequest::Inheritance { volume: target.volume.clone() }).await? {
+            Some(MirrorResponse::Inheritance { inherited, strict }) => {
+                Ok(Policies { inherited, strict: Some(strict), ..policies })
+            }
+            Some(_) => Err(unexpected()),
+            None => Ok(policies),
         }
     }
 
@@ -131,7 +150,8 @@ impl Replicator {
         let Some(key_store) = &self.mirrors.site.key_store else { return Ok(()) };
 
         let rules = key_store.rules.get();
-        let lacking = policies.iter().find(|theirs| rules.policies.iter().all(|own| own.name != theirs.name));
+        let mut all = policies.attached.iter().chain(&policies.inherited);
+        let lacking = all.find(|theirs| rules.policies.iter().all(|own| own.name != theirs.name));
         lacking.map_or(Ok(()), |Policy { name, .. }| {
             let why = format!("what policy {name} governs is closed here: create it, or subscribe with --policies");
             Err(Refusal::InUse { why })
@@ -144,13 +164,22 @@ impl Replicator {
 
         let rules = key_store.rules.get();
         let mut result = Ok(());
-        for theirs in policies {
+        for theirs in policies.attached.iter().chain(&policies.inherited) {
+            let is_attached = policies.attached.contains(theirs);
+            let is_strict = policies.strict.as_ref().map(|strict| strict.contains(&theirs.name));
             let own = rules.policies.iter().find(|own| own.name == theirs.name);
-            let is_same = own.is_some_and(|own| Policy { tenant: theirs.tenant, ..own.clone() } == theirs);
+            let is_same = own.is_some_and(|own| Policy { tenant: theirs.tenant, ..own.clone() } == *theirs)
+                && is_strict.is_none_or(|is_strict| is_strict == key_store.rules.strict().contains(&theirs.name));
+
             // The first exchange also notes where an equal policy comes from.
             if !is_same || self.exchange.pages.is_empty() {
-                let take =
-                    Change::TakePolicy { volume: self.volume, site: target.site_name.clone(), policy: theirs.into() };
+                let volume = self.volume;
+                let site = target.site_name.clone();
+                let policy = Box::new(theirs.clone());
+                let take = match is_strict {
+                    Some(is_strict) => Change::FollowPolicy { volume, site, policy, is_strict, is_attached },
+                    None => Change::TakePolicy { volume, site, policy },
+                };
                 result = result.and(ask_as_node(&self.mirrors.site, GovernAsk::Change(take)).await.map(drop));
             }
         }

@@ -10,6 +10,7 @@ mod neighbours;
 mod pages;
 mod poll;
 mod publish;
+mod restrictions;
 mod succession;
 mod transfer;
 mod verify;

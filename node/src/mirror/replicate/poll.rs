@@ -43,6 +43,11 @@ impl Replicator {
             let _ = self.mirrors.report_dependents(&self.group, self.volume, None).await;
             return Ok(());
         }
+
+        // Only a guarded source has restrictions. They also hold for a mirror that can no longer follow it.
+        if governance.policies.is_some() {
+            Box::pin(self.take_restrictions(target, offered.volume, common.epoch, offered.latest.epoch)).await?;
+        }
         if common.id != target.base.id {
             return Err(self.give_way(target, offered.volume).await);
         }

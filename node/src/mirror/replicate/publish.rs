@@ -35,7 +35,10 @@ impl Replicator {
             fetched?;
         }
 
-        let CommonSnapshot { id, .. } = transfer.to;
+        // The transfer may have taken hours. Its difference was checked when it was offered.
+        let CommonSnapshot { id, epoch, .. } = transfer.to;
+        Box::pin(self.take_restrictions(target, transfer.volume, epoch, epoch)).await?;
+
         let name = transfer.name.clone().ok_or_else(gone)?;
         let checked = Box::pin(self.mirrors.check_inputs(&self.group, self.volume)).await?;
         step(&self.group, self.volume, MirrorStep::Publish { id, name }).await?;

@@ -125,6 +125,7 @@ code_enum!(Step {
     130 => Settle { volume },
     131 => Fence { volume, map_version },
     132 => SwapSettings { promoted, former, map_version },
+    140 => NoteRestrictions { volume, cursor },
     170 => RemoveSessions { sessions },
     180 => SkipInodes { volumes, random },
     181 => Relocate { volume, moves },

@@ -49,6 +49,7 @@ use crate::machine::ReferencedChunk;
 use crate::mirror::delta::{Delta, DeltaCursor, Page, PartialRecord};
 use crate::mirror::frame::{DependentsReport, Hello, MirrorRequest, MirrorResponse, Offer, Offered};
 use crate::mirror::lazy::{KeptPath, Report, Reported};
+use crate::mirror::restrictions::RestrictionCursor;
 use crate::mirror::step::{DeltaBatch, MirrorStep};
 use crate::mirror::{
     Check, CommonSnapshot, DestinationState, Done, MirrorDestination, MirrorFailure, MirrorOp, MirrorPolicy,
@@ -171,7 +172,7 @@ fn formats() -> Vec<Format> {
         Tenant TenantUpdate Tier TierId TierRule Timestamp Token Transfer TransferStats TrashCommand TrustCommand
         TrustConfig TrustOutcome TrustRecord Unneeded User Volume VolumeAsk WriteBackItem XattrMode XattrName
         DirLookup Junction Junctions RingDates Fence FencedCommand Promotion PromotionCommand PromotionStage
-        ReplacedVolume SourceCopies VersionTrace
+        ReplacedVolume SourceCopies VersionTrace RestrictionCursor
         Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent SnapshotHold
         Claim Handover Lineage Marks Role Stance Takeover SlotSwap
         Governing Inherited Restriction RestrictionSummary
@@ -206,6 +207,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_past(PgId(7)) site_peer(SiteId(7)) site_pg(PgId(7)) site_token(7) site_trust() site_user(user)
         site_access_key(7) site_rules() site_counters() site_request(7) site_event(true, 7)
         site_catalog(crate::ids::SlotId(7), ino) guard(space) reserved(volume)
+        restriction_hash(space, 7) restriction_cursor(space, volume)
         ended_clients(space, 7) site_new_group(GroupId(7)) site_next_group() site_client_block(7) site_next_tenant()
         site_volume(volume) small(volume, ino) snapshot(volume, epoch) snapshot_name(volume, &name) space(space)
         write_lease(volume, ino) xattr(volume, ino, &xattr) site_number_skip() bindings(space)

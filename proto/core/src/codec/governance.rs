@@ -67,6 +67,7 @@ code_enum!(Change {
     18 => DecideProposal { id, state },
     19 => Erased(erasure),
     60 => TakePolicy { volume, site, policy },
+    140 => FollowPolicy { volume, site, policy, is_strict, is_attached },
     70 => SignIn { by, person },
     71 => Readmit { name },
     80 => HoldPin { space, pin, holder },

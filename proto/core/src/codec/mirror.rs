@@ -4,6 +4,7 @@ use super::wire::{code_enum, code_struct};
 use crate::mirror::delta::{Delta, DeltaCursor, Page, PartialRecord};
 use crate::mirror::frame::{DependentsReport, Hello, MirrorRequest, MirrorResponse, Offer, Offered};
 use crate::mirror::op::MirrorOp;
+use crate::mirror::restrictions::RestrictionCursor;
 use crate::mirror::step::{DeltaBatch, MirrorStep};
 use crate::mirror::{
     Check, CommonSnapshot, DestinationState, Done, MirrorDestination, MirrorFailure, MirrorPolicy, MirrorState, State,
@@ -100,6 +101,9 @@ code_enum!(MirrorRequest {
     21 => WasDeleted { volume },
     30 => Dependents { volume, report },
     31 => FindCycle { volume, waiting },
+    140 => Restrictions { volume, after },
+    141 => CheckUnrestricted { volume, from, to },
+    142 => Inheritance { volume },
 });
 code_struct!(DependentsReport { token, mirror, dependents, awaited });
 code_enum!(MirrorResponse {
@@ -124,7 +128,10 @@ code_enum!(MirrorResponse {
     19 => Enrolled(name),
     20 => Deleted(is_deleted),
     21 => Cycle(is_found),
+    140 => Restrictions { list, next },
+    141 => Inheritance { inherited, strict },
 });
+code_struct!(RestrictionCursor { position, head, hash });
 code_struct!(Hello { protocol, site, name, node, addr, serves });
 code_struct!(Offer { volume, token, follower, have });
 code_struct!(Offered { volume, base, latest, name, bytes });

@@ -82,6 +82,9 @@ pub enum Change {
     HoldPin { space: SpaceId, pin: PinId, holder: Option<ReleaseIdentity> },
     /// Replaces what a mirror has reported of its site's releases. Nodes only; needs feature level 12.
     SetMirrorDependents { space: SpaceId, report: MirrorDependents },
+    /// As `TakePolicy`, with its strictness. Unless it `is_attached` at the source, it leaves a policy of another origin
+    /// alone: the source may have inherited it from here. Nodes only; needs feature level 12.
+    FollowPolicy { volume: VolumeId, site: String, policy: Box<Policy>, is_strict: bool, is_attached: bool },
     /// As `ProtectMirror`, but it keeps those that the mirror with this token has not brought. Nodes only; needs feature
     /// level 12.
     MergeProtections { volume: VolumeId, token: u64, protections: Vec<Protection> },
@@ -187,6 +190,12 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
             sign_in::sign_in(&mut cx, person)?;
         }
         Change::ProtectMirror { volume, protections } => protection::mirror(cx.out, *volume, protections)?,
+        Change::FollowPolicy { volume, site, policy, is_strict, is_attached } => {
+            if *is_attached || cx.rules.policy(&policy.name).is_none() || cx.is_taken_from(site, &policy.name)? {
+                cx.take_policy(*volume, site, policy)?;
+                cx.take_strictness(site, &policy.name, *is_strict)?;
+            }
+        }
         Change::MergeProtections { volume, token, protections } => {
             protection::merge(&mut cx, *volume, *token, protections)?
         }
@@ -477,6 +486,21 @@ impl Context<'_, '_> {
             "policy-taken",
             format!("policy {name} of site {site}: read `{read}`, write `{write}`"),
         )
+    }
+
+    fn is_taken_from(&self, site: &str, policy: &str) -> Result<bool, ViewError> {
+        let origin: Option<String> = records::get(&*self.out, &keys::site_taken_policy(policy))?;
+        Ok(origin.as_deref() == Some(site))
+    }
+
+    fn take_strictness(&mut self, site: &str, name: &str, is_strict: bool) -> Result<(), Fail> {
+        if !self.is_taken_from(site, name)? || !strict::store(self, name, is_strict)? {
+            return Ok(());
+        }
+
+        let tenant = self.rules.policy(name).map_or(TenantId(0), |policy| policy.tenant);
+        let mode = if is_strict { "strict" } else { "no longer strict" };
+        self.record(tenant, "policy-taken", format!("policy {name} of site {site}, {mode}"))
     }
 
     fn delete_tenant(&mut self, name: &str) -> Result<(), Fail> {

@@ -105,6 +105,21 @@ pub(crate) fn of_space(space: SpaceId, volumes: &[VolumeId]) -> Vec<KeyRange> {
     ranges
 }
 
+/// The restrictions of a space, and all records that go with them.
+pub(crate) fn all_restrictions(space: SpaceId) -> KeyRange {
+    super::restriction_summary(space)..prefixed(&super::guard(space)).end
+}
+
+/// The hash of all changes of a space's restrictions up to a position.
+pub(crate) fn restriction_hash(space: SpaceId, position: u64) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(7).u8(0).u64(position).done()
+}
+
+/// How much of its source's restrictions a mirror has.
+pub(crate) fn restriction_cursor(space: SpaceId, volume: VolumeId) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(7).u8(1).u64(volume.0).done()
+}
+
 /// The ranges of all spaces and volumes, in key order.
 pub(crate) fn of_all_spaces() -> Vec<KeyRange> {
     let mut ranges: Vec<_> =

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 
 use super::delta::{DeltaCursor, Page};
+use super::restrictions::RestrictionCursor;
 use crate::access::guard::Mirrored;
 use crate::codec::{self, CodecError};
 pub use crate::deprecated::mirror_frame::*;
@@ -17,6 +18,7 @@ use crate::governance::protection::Protection;
 use crate::ids::{ChunkId, Epoch, GroupId, Ino, NodeId, PgId, SiteId, SpaceId, VolumeId};
 use crate::level::FeatureLevel;
 use crate::name::Name;
+use crate::namespace::restrictions::Restriction;
 use crate::refusal::Refusal;
 use crate::site::peers::PeerSite;
 use crate::time::Timestamp;
@@ -157,6 +159,14 @@ pub enum MirrorRequest {
     /// Asks whether a volume is one of the `waiting` mirrors, given by their tokens, or waits for its first snapshot
     /// from one. The response is `Cycle`. Needs [`FeatureLevel::REFERENCES`].
     FindCycle { volume: String, waiting: Vec<u64> },
+    /// Asks for the next restrictions of a volume. The response is `Restrictions`. This and the following requests need
+    /// [`FeatureLevel::REFERENCES`].
+    Restrictions { volume: VolumeId, after: RestrictionCursor },
+    /// Asks whether a cluster that cannot store restrictions may have the difference between two snapshots. The response
+    /// is `Done`, or an error.
+    CheckUnrestricted { volume: VolumeId, from: Epoch, to: Epoch },
+    /// Asks for what `Policies` leaves out. The response is `Inheritance`.
+    Inheritance { volume: String },
 }
 
 /// The versions in a mirror that releases at its site were made from. The source keeps them from being retired.
@@ -253,6 +263,10 @@ pub enum MirrorResponse {
     Deleted(bool),
     /// Whether mirrors wait for each other.
     Cycle(bool),
+    /// Changed restrictions, and the cursor after them.
+    Restrictions { list: Vec<(Birth, Restriction)>, next: RestrictionCursor },
+    /// The policies that are inherited in a volume and not attached there, and the names of the strict ones of both kinds.
+    Inheritance { inherited: Vec<Policy>, strict: Vec<String> },
 }
 
 /// The handshake message that identifies a peer.

@@ -26,6 +26,7 @@ pub(crate) mod op;
 pub mod plan;
 pub mod removals;
 pub mod reserved;
+pub mod restrictions;
 pub mod step;
 pub mod terms;
 pub mod verify;

@@ -21,7 +21,7 @@ use crate::governance::audit::MAX_TEXT;
 use crate::governance::hints::Birth;
 use crate::ids::{Ino, SpaceId, VolumeId};
 use crate::refusal::Refusal;
-use crate::view::{View, ViewError};
+use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys, machine};
 
 /// The most directories of one step, and of one page.
@@ -167,12 +167,19 @@ pub(crate) fn restrict(tx: &mut Tx<'_>, list: &[(Birth, Restriction)]) -> Result
     let space = tx.head.space;
     if list.iter().any(|(_, each)| !each.inherited.is_empty()) && !Guard::exists(&tx.out, space)? {
         labels::check_unleased(tx)?;
-        tx.out.put(keys::guard(space), codec::encode(&Guard::default()));
+    }
+    store(&mut tx.out, space, list).map(|()| Outcome::Stepped { more: false })
+}
+
+/// As [`restrict`], for records that no client has cached.
+pub(crate) fn store(out: &mut Overlay<'_>, space: SpaceId, list: &[(Birth, Restriction)]) -> Result<(), Fail> {
+    if !Guard::exists(out, space)? {
+        out.put(keys::guard(space), codec::encode(&Guard::default()));
     }
 
-    let mut summary = RestrictionSummary::of(&tx.out, space)?;
+    let mut summary = RestrictionSummary::of(out, space)?;
     for (dir, new) in list {
-        let (position, mut restriction) = stored(&tx.out, space, *dir)?;
+        let (position, mut restriction) = stored(out, space, *dir)?;
         if !restriction.merge(new) {
             continue;
         }
@@ -187,16 +194,17 @@ pub(crate) fn restrict(tx: &mut Tx<'_>, list: &[(Birth, Restriction)]) -> Result
         }
 
         if position > 0 {
-            tx.out.remove(keys::restriction_change(space, position));
+            out.remove(keys::restriction_change(space, position));
         }
         summary.position += 1;
         summary.has_erasures |= new.is_erased;
-        tx.out.put(keys::restriction_change(space, summary.position), codec::encode(dir));
-        tx.out.put(keys::restriction(space, *dir), codec::encode(&(summary.position, restriction)));
+        crate::mirror::restrictions::extend_chain(out, space, summary.position, *dir, &restriction)?;
+        out.put(keys::restriction_change(space, summary.position), codec::encode(dir));
+        out.put(keys::restriction(space, *dir), codec::encode(&(summary.position, restriction)));
     }
 
-    tx.out.put(keys::restriction_summary(space), codec::encode(&summary));
-    Ok(Outcome::Stepped { more: false })
+    out.put(keys::restriction_summary(space), codec::encode(&summary));
+    Ok(())
 }
 
 /// The leases under which clients may have cached a part of these trees, in any volume of the space.

@@ -128,6 +128,13 @@ pub enum Step {
     },
     /// One step of a backup or an import ([`crate::image`]).
     Image(Box<crate::image::intake::ImageStep>),
+    /// Notes how much of its source's restrictions a mirror has merged.
+    NoteRestrictions {
+        /// The mirror.
+        volume: VolumeId,
+        /// As the source has given it.
+        cursor: crate::mirror::restrictions::RestrictionCursor,
+    },
     /// Changes the [locators](crate::storage::locator) of some chunks.
     Locate {
         /// The chunks' space.

@@ -11,6 +11,7 @@ mod fences;
 mod garbage;
 mod group;
 mod locks;
+mod mirror_restrictions;
 mod mirror_reversal;
 mod mirror_state;
 mod mirrors;

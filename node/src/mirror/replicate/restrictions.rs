@@ -1,0 +1,72 @@
+//! Merges the source's restrictions into the mirror's, before the data that they cover is published.
+
+use weft_core::entry::Command;
+use weft_core::ids::{Epoch, VolumeId};
+use weft_core::level::FeatureLevel;
+use weft_core::mirror::DestinationState;
+use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
+use weft_core::mirror::restrictions::RestrictionCursor;
+use weft_core::namespace::restrictions::MAX_BATCH;
+use weft_core::namespace::step::Step;
+use weft_core::refusal::Refusal;
+
+use super::Replicator;
+use crate::governance::restrict;
+use crate::mirror::link::{Link, unexpected};
+
+impl Replicator {
+    /// Takes all that the volume `source` has now. Below feature level 12, it fails if the difference between its snapshots
+    /// `from` and `to` needs any.
+    pub(super) async fn take_restrictions(
+        &mut self,
+        target: &DestinationState,
+        source: VolumeId,
+        from: Epoch,
+        to: Epoch,
+    ) -> Result<(), Refusal> {
+        if self.group.level()? < FeatureLevel::REFERENCES {
+            let ask = MirrorRequest::CheckUnrestricted { volume: source, from, to };
+            return self.ask_unless_older(target, &ask).await.map(drop);
+        }
+
+        let volume = self.volume;
+        let mut after = self.group.read_local(|view| RestrictionCursor::of(view, volume))?;
+        loop {
+            let ask = MirrorRequest::Restrictions { volume: source, after };
+            let (list, next) = match self.ask_unless_older(target, &ask).await? {
+                Some(MirrorResponse::Restrictions { list, next }) if next != after || next.is_at_end() => (list, next),
+                Some(_) => return Err(unexpected()),
+                None => return Ok(()),
+            };
+
+            for batch in list.chunks(MAX_BATCH) {
+                restrict(&self.group, volume, batch.to_vec()).await?;
+            }
+            if next != after {
+                self.group.propose(None, Command::Step(Step::NoteRestrictions { volume, cursor: next })).await?;
+            }
+
+            if next.is_at_end() {
+                return Ok(());
+            }
+            after = next;
+        }
+    }
+
+    /// `None` if the source runs a release before feature level 12, which has neither restrictions nor strict policies.
+    pub(super) async fn ask_unless_older(
+        &mut self,
+        target: &DestinationState,
+        ask: &MirrorRequest,
+    ) -> Result<Option<MirrorResponse>, Refusal> {
+        let is_older = |link: &Link| !link.is_closed() && link.level() < FeatureLevel::REFERENCES;
+        if self.link.as_ref().is_some_and(is_older) {
+            return Ok(None);
+        }
+
+        match self.ask(target, ask).await {
+            Err(Refusal::Invalid { .. }) if self.link.as_ref().is_some_and(is_older) => Ok(None),
+            response => response.map(Some),
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! The feed from which mirrors read their source's [restrictions](crate::namespace::restrictions).
+//!
+//! A source that was restored or replaced gives its positions out again, so the changes form a hash chain. A cursor
+//! counts only at a source that has the same chain. Any other starts over, which is safe because restrictions only merge.
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::access::guard::{seen, split};
+use crate::governance::hints::Birth;
+use crate::ids::{Epoch, SpaceId, VolumeId};
+use crate::namespace::fail::Fail;
+use crate::namespace::outcome::Outcome;
+use crate::namespace::records;
+use crate::namespace::restrictions::{Restriction, RestrictionSummary, page};
+use crate::namespace::tx::Tx;
+use crate::refusal::Refusal;
+use crate::view::{Overlay, View, ViewError};
+use crate::{codec, keys};
+
+/// A response ends with the page that reaches this size.
+const RESPONSE_BYTES: usize = 64 << 10;
+
+/// How much of a source's restrictions has been read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestrictionCursor {
+    pub(crate) position: u64,
+    /// The source's last position then. The chain must match that far, since a change hides its directory's earlier ones.
+    pub(crate) head: u64,
+    /// The chain's hash at `head`.
+    pub(crate) hash: u64,
+}
+
+impl RestrictionCursor {
+    /// The one that a mirror has stored.
+    ///
+    /// # Errors
+    /// The store failed. So do all functions here.
+    pub fn of(view: &dyn View, volume: VolumeId) -> Result<RestrictionCursor, ViewError> {
+        let Ok(head) = split(records::head(view, volume))? else { return Ok(RestrictionCursor::default()) };
+        Ok(records::get(view, &keys::restriction_cursor(head.space, volume))?.unwrap_or_default())
+    }
+
+    /// Whether the source had no further changes.
+    pub fn is_at_end(self) -> bool {
+        self.position >= self.head
+    }
+}
+
+/// The next restrictions that a mirror with this cursor may lack, and its next cursor.
+pub fn changes(
+    view: &dyn View,
+    space: SpaceId,
+    after: RestrictionCursor,
+) -> Result<(Vec<(Birth, Restriction)>, RestrictionCursor), ViewError> {
+    let head = RestrictionSummary::of(view, space)?.position;
+    let mut position = if hash_at(view, space, after.head)? == after.hash { after.position } else { 0 };
+
+    let mut list = Vec::new();
+    let mut bytes = 0;
+    while position < head && bytes < RESPONSE_BYTES {
+        let (found, last) = page(view, space, position)?;
+        bytes += codec::encode(&found).len();
+        list.extend(found);
+        position = last;
+    }
+    Ok((list, RestrictionCursor { position, head, hash: hash_at(view, space, head)? }))
+}
+
+/// All erased directories of a space.
+pub fn erased(view: &dyn View, space: SpaceId) -> Result<Vec<Birth>, ViewError> {
+    let mut dirs = Vec::new();
+    let mut position = 0;
+    loop {
+        let (found, last) = page(view, space, position)?;
+        if last <= position {
+            return Ok(dirs);
+        }
+        dirs.extend(found.into_iter().filter(|(_, each)| each.is_erased).map(|(dir, _)| dir));
+        position = last;
+    }
+}
+
+/// Checks that a site which cannot enforce restrictions may have the difference between two snapshots. An erasure alone
+/// does not stall it, since it drops the version only with its next transfer.
+pub fn check_unrestricted(
+    view: &dyn View,
+    volume: VolumeId,
+    from: Epoch,
+    to: Epoch,
+) -> Result<Result<(), Refusal>, ViewError> {
+    split(check(view, volume, from, to))
+}
+
+fn check(view: &dyn View, volume: VolumeId, from: Epoch, to: Epoch) -> Result<(), Fail> {
+    let space = records::head(view, volume)?.space;
+    if let Some(policy) = RestrictionSummary::of(view, space)?.policies.first() {
+        return Err(too_old(&format!("data that inherits policy {policy}")));
+    }
+    if from == to {
+        return Ok(());
+    }
+
+    for dir in erased(view, space)? {
+        if has(view, volume, to, dir)? && (from.0 == 0 || !has(view, volume, from, dir)?) {
+            return Err(too_old("an erased version"));
+        }
+    }
+    Ok(())
+}
+
+fn has(view: &dyn View, volume: VolumeId, epoch: Epoch, dir: Birth) -> Result<bool, Fail> {
+    let layers = seen(view, volume, Some(epoch))?;
+    Ok(records::inode_if(&layers, volume, dir.ino)?.is_some_and(|inode| inode.btime == dir.time))
+}
+
+fn too_old(what: &str) -> Fail {
+    let why = format!(
+        "the source has {what}, which the mirror's site would not protect below feature level 12: install a newer weft \
+         there, and run `weft cluster upgrade`"
+    );
+    Refusal::Invalid { why }.into()
+}
+
+/// 0 for a position that was not given out.
+fn hash_at(view: &dyn View, space: SpaceId, position: u64) -> Result<u64, ViewError> {
+    Ok(records::get(view, &keys::restriction_hash(space, position))?.unwrap_or(0))
+}
+
+pub(crate) fn extend_chain(
+    out: &mut Overlay<'_>,
+    space: SpaceId,
+    position: u64,
+    dir: Birth,
+    restriction: &Restriction,
+) -> Result<(), ViewError> {
+    let change = codec::encode(&(dir, restriction.clone()));
+    let hash = xxh3_64_with_seed(&change, hash_at(out, space, position - 1)?).max(1);
+    out.put(keys::restriction_hash(space, position), codec::encode(&hash));
+    Ok(())
+}
+
+pub(crate) fn note(tx: &mut Tx<'_>, cursor: RestrictionCursor) -> Outcome {
+    tx.out.put(keys::restriction_cursor(tx.head.space, tx.volume), codec::encode(&cursor));
+    Outcome::Stepped { more: false }
+}

@@ -1,0 +1,66 @@
+//! The feed of restrictions for mirrors, and their end with their space.
+
+use weft_core::entry::Command;
+use weft_core::governance::hints::Birth;
+use weft_core::ids::{Epoch, Ino};
+use weft_core::mirror::restrictions::{RestrictionCursor, changes, check_unrestricted, erased};
+use weft_core::namespace::outcome::Outcome;
+use weft_core::namespace::restrictions::{Inherited, Restriction};
+use weft_core::namespace::step::Step;
+
+use crate::machine::group::{Group, SPACE, VOLUME};
+
+fn dir(ino: u64) -> Birth {
+    Birth { ino: Ino(ino), ..Birth::default() }
+}
+
+fn restrict(group: &mut Group, ino: u64, restriction: Restriction) {
+    group.own(Command::Step(Step::Restrict { volume: VOLUME, list: vec![(dir(ino), restriction)] })).reply.unwrap();
+}
+
+fn read(group: &Group, cursor: &mut RestrictionCursor) -> Vec<u64> {
+    let (list, next) = changes(&group.records, SPACE, *cursor).unwrap();
+    *cursor = next;
+    list.iter().map(|(dir, _)| dir.ino.0).collect()
+}
+
+#[test]
+fn a_cursor_gets_only_changes_and_starts_over_at_a_restored_source() {
+    let mut group = Group::new();
+    let mut cursor = RestrictionCursor::default();
+    restrict(&mut group, 10, Restriction::erased());
+    let older = group.records.clone();
+    assert_eq!(read(&group, &mut cursor), [10]);
+
+    restrict(&mut group, 11, Restriction::erased());
+    restrict(&mut group, 12, Restriction::erased());
+    assert_eq!(read(&group, &mut cursor), [11, 12]);
+    assert!(read(&group, &mut cursor).is_empty() && cursor.is_at_end());
+
+    group.records = older;
+    restrict(&mut group, 13, Restriction::erased());
+    restrict(&mut group, 12, Restriction::erased());
+    assert_eq!(read(&group, &mut cursor), [10, 13, 12]);
+}
+
+#[test]
+fn an_inherited_policy_stalls_an_older_site() {
+    let mut group = Group::new();
+    let check = |group: &Group| check_unrestricted(&group.records, VOLUME, Epoch(0), Epoch(0)).unwrap();
+    restrict(&mut group, 10, Restriction::erased());
+    assert_eq!(check(&group), Ok(()));
+
+    restrict(&mut group, 11, Restriction::inheriting(vec![Inherited::new("risk", "/loans@1")]));
+    assert!(check(&group).unwrap_err().to_string().contains("inherits policy risk"));
+}
+
+#[test]
+fn restrictions_are_purged_with_their_space() {
+    let mut group = Group::new();
+    restrict(&mut group, 10, Restriction::erased());
+    assert_eq!(erased(&group.records, SPACE).unwrap(), [dir(10)]);
+
+    while group.own(Command::Step(Step::DropVolume { volume: VOLUME })).reply == Ok(Outcome::Stepped { more: true }) {}
+    assert!(erased(&group.records, SPACE).unwrap().is_empty());
+    assert_eq!(Restriction::of(&group.records, SPACE, dir(10)).unwrap(), Restriction::default());
+}
