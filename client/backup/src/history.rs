@@ -146,7 +146,7 @@ impl History {
 
     /// [`History::resolve`] for a restore into the cluster `target`, which a timer may have backed up already. `latest`
     /// is refused if its cluster had been superseded.
-    pub(crate) fn resolve_for(mut self, target: SiteId, wanted: &str) -> Result<String> {
+    pub(crate) fn resolve_for(&mut self, target: SiteId, wanted: &str) -> Result<String> {
         let site_of = |made: &Made| Some(made.manifest.as_ref().ok()?.backup(&made.id).ok()?.cluster.site);
         if !is_latest(wanted) || self.0.iter().all(|made| site_of(made) == Some(target)) {
             return self.resolve(wanted);

@@ -22,6 +22,7 @@
 //! - Only `prune` deletes, in the opposite order, and only data that it has announced in the roster.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "backups do not run in the simulator")]
 
+mod amend;
 mod ballot;
 mod cloud;
 mod create;
@@ -49,6 +50,7 @@ mod transfer;
 mod vault;
 mod verify;
 
+pub use amend::Amended;
 pub use error::{Error, Result};
 pub use get::Extracted;
 pub use key::Key;

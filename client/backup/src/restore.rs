@@ -1,5 +1,7 @@
 //! Restores a backup into an empty cluster. The cluster stages all of it, and changes only once it has arrived.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
@@ -7,10 +9,12 @@ use weft_client::Client;
 use weft_client::fsck::Census;
 use weft_core::ids::{ChunkId, GroupId, SpaceId};
 use weft_core::image::import::Phase;
-use weft_core::image::{self, ImageAsk, ImageReply, Layout, Part};
+use weft_core::image::{self, END, ImageAsk, ImageReply, Layout, Part, Record, START};
 use weft_core::site::Volume;
+use weft_core::view::Changes;
 use weft_proto::image::{Delivery, ImageCalls, batches, unexpected};
 
+use crate::amend::{Amended, Wanted};
 use crate::create::length;
 use crate::error::{Error, Result};
 use crate::format::{Manifest, Page};
@@ -23,6 +27,7 @@ use crate::transfer::Transfer;
 use crate::verify::Checker;
 
 const PAGES_AT_ONCE: usize = 3;
+const AMENDMENTS_AT_ONCE: usize = 128;
 const STORES: usize = 3;
 const TOUCH_INTERVAL: Duration = Duration::from_secs(600);
 /// The most chunks in one question.
@@ -43,17 +48,19 @@ pub struct Restored {
     pub backup: Backup,
     /// The volumes that have fewer replicas than they had, each with the numbers before and now.
     pub fewer_replicas: Vec<(String, u8, u8)>,
+    /// The erasures and revocations that later backups have added.
+    pub amended: Amended,
 }
 
 impl Repository {
     /// Restores a backup, by id or `latest`, into an empty cluster. The chunks that an interrupted restore has sent are
-    /// not sent again.
+    /// not sent again. The erasures and revocations of later backups are part of what the cluster receives.
     ///
     /// # Errors
     /// The cluster is not empty, the caller is not its administrator, or the backup is damaged. Or the cluster has lost
     /// data that it had received, or cannot say whether it has.
     pub async fn restore(&self, client: &Client, id: &str, transfer: &Transfer) -> Result<Restored> {
-        let (backup, round) =
+        let (backup, amended, round) =
             Lock::reading(&self.store, transfer, async || self.send(client, id, transfer).await).await?;
 
         let outcome = client.wait_for_import().await?;
@@ -69,22 +76,28 @@ impl Repository {
             |id| backup.cluster.volumes.iter().find(|volume| volume.id == id).map_or(0, |volume| volume.replication);
         let fewer = volumes.into_iter().filter(|volume| !volume.deleting && volume.replication < before(volume.id));
         let fewer_replicas = fewer.map(|volume| (volume.name, before(volume.id), volume.replication)).collect();
-        Ok(Restored { backup, fewer_replicas })
+        Ok(Restored { backup, fewer_replicas, amended })
     }
 
     /// Returns once the cluster has all of the backup, and will apply it by itself. Also returns the round.
-    pub(crate) async fn send(&self, client: &Client, id: &str, transfer: &Transfer) -> Result<(Backup, u64)> {
-        let id = History::load_for(self, id).await?.resolve_for(client.cluster_map().site, id)?;
+    pub(crate) async fn send(&self, client: &Client, id: &str, transfer: &Transfer) -> Result<(Backup, Amended, u64)> {
+        let mut history = History::load_for(self, id).await?;
+        let id = history.resolve_for(client.cluster_map().site, id)?;
         let manifest = self.manifest(&id).await?;
         let backup = manifest.backup(&id)?;
 
-        let index = Index::load(self).await?;
+        let index = Arc::new(Index::load(self).await?);
         let mut checker = Checker::new(self, &index, false).await?;
         if let Some(fault) = checker.check(&manifest).await?.into_iter().next() {
             return Err(fault);
         }
 
-        let image = backup.cluster.clone();
+        let wanted = Wanted { id: &id, manifest: &manifest, has_revocations: true };
+        let (records, amended) = self.amended(history, wanted, &index, transfer).await?;
+        let amendments = records.amendments;
+
+        let mut image = backup.cluster.clone();
+        image.level = image.level.max(amended.level);
         let owners = self.owners(&manifest).await?;
         // An earlier release understands only the first request, and says why it refuses the image.
         let level = async || weft_client::cluster_level(&client.node_reports(&client.cluster_map()).await);
@@ -97,7 +110,11 @@ impl Repository {
         };
         let round = import.round;
         if import.phase != Phase::Receiving {
-            return Ok((backup, round));
+            if !amended.by.is_empty() {
+                transfer
+                    .note("an earlier run has sent the backup, with the erasures and revocations that it could read");
+            }
+            return Ok((backup, Amended::default(), round));
         }
 
         for volume in &backup.cluster.volumes {
@@ -108,7 +125,7 @@ impl Repository {
 
         transfer.expect(manifest.bytes);
         let delivery = Delivery::new(client, round, layout.clone());
-        let job = Job { repository: self, index: &index, delivery, transfer };
+        let job = Job { repository: self, index: &index, amendments, delivery, transfer };
         let work = async {
             job.run(&backup, &manifest).await?;
             self.check_received(client, &backup, &manifest, &layout).await
@@ -133,7 +150,7 @@ impl Repository {
         sent?;
 
         client.call(GroupId::SYSTEM, ImageAsk::Commit { round, as_of: backup.time }).await?;
-        Ok((backup, round))
+        Ok((backup, amended, round))
     }
 
     /// The spaces that had a group to themselves.
@@ -201,6 +218,7 @@ fn unchecked(cause: weft_client::Error) -> Error {
 struct Job<'a> {
     repository: &'a Repository,
     index: &'a Index,
+    amendments: BTreeMap<SpaceId, Changes>,
     delivery: Delivery<'a, Client>,
     transfer: &'a Transfer,
 }
@@ -208,6 +226,10 @@ struct Job<'a> {
 impl Job<'_> {
     async fn run(&self, backup: &Backup, manifest: &Manifest) -> Result<()> {
         let parts = backup.cluster.parts();
+        for (_, part) in &parts {
+            self.send_amendments(part).await?;
+        }
+
         let pages =
             parts.iter().flat_map(|(_, part)| manifest.pages(part.space()).iter().map(move |page| (part, page)));
         futures::stream::iter(pages)
@@ -217,10 +239,21 @@ impl Job<'_> {
             .await
     }
 
+    /// The cluster has no image yet, so staging a range removes nothing from it.
+    async fn send_amendments(&self, part: &Part) -> Result<()> {
+        let Some(changes) = self.amendments.get(&part.space()) else { return Ok(()) };
+        let records: Vec<Record> =
+            changes.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect();
+        for some in records.chunks(AMENDMENTS_AT_ONCE) {
+            self.delivery.stage(part, START, END, some.to_vec()).await?;
+        }
+        Ok(())
+    }
+
     async fn send_page(&self, part: &Part, page: &Page) -> Result<()> {
         let space = part.space();
         self.transfer.pace(page.layers.iter().map(|layer| layer.stored_bytes).sum()).await;
-        let records = self.repository.read_page(page).await?;
+        let mut records = self.repository.read_page(page).await?;
 
         for chunks in image::chunks_in(&records).chunks(ASKED_AT_ONCE) {
             let missing = self.delivery.missing(space, chunks.to_vec()).await?;
@@ -236,6 +269,9 @@ impl Job<'_> {
         }
 
         let bytes = size_of(&records);
+        if let Some(changes) = self.amendments.get(&space) {
+            records.retain(|(key, _)| !changes.contains_key(key));
+        }
         self.delivery.stage(part, page.start.clone(), page.end.clone(), records).await?;
         self.transfer.advance(bytes);
         Ok(())

@@ -1,7 +1,7 @@
 //! The namespace of a backup. Pages are fetched when they are needed, and the latest few are kept.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -9,14 +9,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::runtime::Handle;
+use weft_core::governance::hints::Birth;
 use weft_core::ids::{Ino, SpaceId};
 use weft_core::image::Record;
 use weft_core::image::browse::Tree;
 use weft_core::name::Name;
 use weft_core::namespace::inode::{Dirent, Extent, Inode, Kind};
+use weft_core::namespace::restrictions::Restriction;
 use weft_core::namespace::snapshot::DIRECTORY;
 use weft_core::site::{ROOT_VOLUME, Volume};
-use weft_core::view::{View, ViewError};
+use weft_core::view::{BorrowedOverlay, Changes, Overlay, View, ViewError};
 
 use crate::error::{Error, Result};
 use crate::format::{Manifest, Page};
@@ -27,22 +29,30 @@ const MAX_SYMLINKS: usize = 40;
 
 /// An inode, and where it is.
 #[derive(Clone)]
-pub(super) struct Node {
-    pub(super) space: SpaceId,
+pub(crate) struct Node {
+    pub(crate) space: SpaceId,
     pub(super) tree: Tree,
     pub(super) ino: Ino,
     pub(super) inode: Inode,
+}
+
+impl Node {
+    pub(crate) fn birth(&self) -> Birth {
+        Birth { ino: self.ino, time: self.inode.btime }
+    }
 }
 
 type Children = Vec<(Name, Node)>;
 /// A page's digest and records.
 type Cached = (Bytes, Arc<Vec<Record>>);
 
-pub(super) struct Image {
+pub(crate) struct Image {
     repository: Repository,
     id: String,
     manifest: Manifest,
     volumes: Vec<Volume>,
+    /// They take the place of the stored records. Space 0 is the cluster state.
+    pub(crate) amendments: BTreeMap<SpaceId, Changes>,
     /// The most recently used first.
     cache: RefCell<VecDeque<Cached>>,
     /// The cause of the last failure of a view, which can only pass on a text.
@@ -50,20 +60,21 @@ pub(super) struct Image {
 }
 
 impl Image {
-    pub(super) fn new(repository: Repository, id: &str, manifest: Manifest) -> Result<Image> {
+    pub(crate) fn new(repository: Repository, id: &str, manifest: Manifest) -> Result<Image> {
         let volumes = manifest.backup(id)?.cluster.volumes.into_iter().filter(|volume| !volume.deleting).collect();
         Ok(Image {
             repository,
             id: id.into(),
             manifest,
             volumes,
+            amendments: BTreeMap::new(),
             cache: RefCell::default(),
             failure: RefCell::default(),
         })
     }
 
     /// Follows a path, and the symbolic links in it. A volume that has no junction is at `/NAME`.
-    pub(super) fn resolve(&self, path: &Path) -> Result<Node> {
+    pub(crate) fn resolve(&self, path: &Path) -> Result<Node> {
         let absent = || Error::Invalid(format!("backup {} has no {}", self.id, path.display()));
         let mut trail = vec![self.root_of(|volume| volume.name == ROOT_VOLUME)?.ok_or_else(absent)?];
         let mut left = components(path.as_os_str().as_bytes());
@@ -84,6 +95,9 @@ impl Image {
                 None => None,
             };
             let next = next.ok_or_else(absent)?;
+            if self.is_erased(&next)? {
+                return Err(Error::Invalid(format!("{} belongs to a version that was erased", path.display())));
+            }
 
             if next.inode.kind != Kind::Symlink {
                 trail.push(next);
@@ -115,8 +129,30 @@ impl Image {
         Ok(Some((last, children)))
     }
 
-    pub(super) fn extents(&self, file: &Node, offset: u64) -> Result<Vec<Extent>> {
+    pub(crate) fn extents(&self, file: &Node, offset: u64) -> Result<Vec<Extent>> {
         self.ask(file.space, |view| file.tree.extents(view, file.ino, &file.inode, offset))
+    }
+
+    pub(super) fn is_erased(&self, node: &Node) -> Result<bool> {
+        Ok(self.ask(node.space, |view| Restriction::of(view, node.space, node.birth()))?.is_erased)
+    }
+
+    /// Changes the records of a space, in memory.
+    pub(crate) fn amend<T>(
+        &mut self,
+        space: SpaceId,
+        change: impl FnOnce(&mut Overlay<'_>) -> Result<T, ViewError>,
+    ) -> Result<T> {
+        let (result, changes) = self.ask(space, |view| {
+            let mut out = Overlay::new(view);
+            let result = change(&mut out)?;
+            Ok((result, out.into_changes()))
+        })?;
+
+        if !changes.is_empty() {
+            self.amendments.entry(space).or_default().extend(changes);
+        }
+        Ok(result)
     }
 
     fn snapshot(&self, root: &Node, name: Option<Bytes>) -> Result<Option<Node>> {
@@ -144,8 +180,10 @@ impl Image {
         Ok(Node { space, tree, ino, inode: self.ask(space, |view| tree.inode(view, ino))? })
     }
 
-    fn ask<T>(&self, space: SpaceId, ask: impl FnOnce(&dyn View) -> Result<T, ViewError>) -> Result<T> {
-        let view = Records { image: self, pages: self.manifest.pages(space) };
+    pub(crate) fn ask<T>(&self, space: SpaceId, ask: impl FnOnce(&dyn View) -> Result<T, ViewError>) -> Result<T> {
+        let stored = Records { image: self, pages: self.manifest.pages(space) };
+        let none = Changes::new();
+        let view = BorrowedOverlay { base: &stored, changes: self.amendments.get(&space).unwrap_or(&none) };
         ask(&view).map_err(|error| {
             self.failure.take().unwrap_or_else(|| Error::Damaged(format!("backup {} ({error})", self.id)))
         })

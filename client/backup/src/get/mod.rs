@@ -2,7 +2,7 @@
 //!
 //! It runs on a blocking thread, since records are read through a synchronous view.
 
-mod image;
+pub(crate) mod image;
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -22,7 +22,9 @@ use weft_core::image::browse::Tree;
 use weft_core::namespace::inode::{Extent, ExtentBody, Inode, Kind};
 
 use self::image::{Image, Node};
+use crate::amend::{Amended, Wanted};
 use crate::error::{Error, Result};
+use crate::history::History;
 use crate::index::Index;
 use crate::lock::Lock;
 use crate::repository::Repository;
@@ -42,6 +44,10 @@ pub struct Extracted {
     pub bytes: u64,
     /// The devices, sockets and pipes, which are left out.
     pub skipped: Vec<PathBuf>,
+    /// The erased versions, which are left out too.
+    pub erased: Vec<PathBuf>,
+    /// The erasures that later backups have added.
+    pub amended: Amended,
 }
 
 impl Repository {
@@ -49,22 +55,26 @@ impl Repository {
     /// aliases and `.snapshot`. Files with the same time and bytes, as from an earlier attempt, are left as they are.
     ///
     /// # Errors
-    /// The backup lacks the path or is damaged, or another file is in the way. No file is replaced.
+    /// The backup lacks the path or is damaged, or another file is in the way. No file is replaced. Or the path was
+    /// erased, also according to a later backup, or such a backup cannot be read.
     pub async fn get(&self, id: &str, path: &Path, dir: &Path, transfer: &Arc<Transfer>) -> Result<Extracted> {
         Lock::reading(&self.store, transfer, async || {
-            let id = self.resolve(id).await?;
-            let image = Image::new(self.clone(), &id, self.manifest(&id).await?)?;
+            let history = History::load_for(self, id).await?;
+            let id = history.resolve(id)?;
+            let manifest = self.manifest(&id).await?;
 
-            let extracted =
-                Extracted { path: dir.join(path.file_name().unwrap_or_default()), backup: id, ..Extracted::default() };
-            let job = Job {
-                repository: self.clone(),
-                index: Index::load(self).await?,
-                image,
-                transfer: transfer.clone(),
-                last_chunk: None,
-                extracted,
+            let index = Arc::new(Index::load(self).await?);
+            let wanted = Wanted { id: &id, manifest: &manifest, has_revocations: false };
+            let (image, amended) = self.amended(history, wanted, &index, transfer).await?;
+
+            let extracted = Extracted {
+                path: dir.join(path.file_name().unwrap_or_default()),
+                backup: id,
+                amended,
+                ..Extracted::default()
             };
+            let job =
+                Job { repository: self.clone(), index, image, transfer: transfer.clone(), last_chunk: None, extracted };
 
             let path = path.to_path_buf();
             let dir = dir.to_path_buf();
@@ -76,7 +86,7 @@ impl Repository {
 
 struct Job {
     repository: Repository,
-    index: Index,
+    index: Arc<Index>,
     image: Image,
     transfer: Arc<Transfer>,
     last_chunk: Option<(ChunkId, Bytes)>,
@@ -110,6 +120,7 @@ impl Job {
                 for (name, child) in children {
                     let to = to.join(OsStr::from_bytes(name.as_bytes()));
                     match child.inode.kind {
+                        _ if self.image.is_erased(&child)? => self.extracted.erased.push(to),
                         Kind::Directory => left.push((child, to)),
                         _ => self.write_entry(&child, &to)?,
                     }

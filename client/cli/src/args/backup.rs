@@ -77,13 +77,17 @@ Examples, on a cluster that is new from `weft cluster init`:
   weft backup restore /mnt/nas/weft 20261230-021500 --key-file backup.key
 
 The cluster changes only once all has arrived, and an interrupted restore resumes when it is run again. Access keys
-keep working. Users need a new credential: `weft user renew NAME`.")]
+keep working. Users need a new credential: `weft user renew NAME`. The erasures and revocations that later backups
+know are applied.")]
     Restore {
         #[command(flatten)]
         repository: RepositoryArgs,
         /// The backup's id, or its start
         #[arg(default_value = "latest")]
         id: String,
+        /// Go on without the erasures and revocations of later backups that cannot be read
+        #[arg(long)]
+        skip_unreadable: bool,
         #[command(flatten)]
         pace: PaceArgs,
     },
@@ -102,6 +106,9 @@ Examples:
         path: ClusterPath,
         /// The local directory that receives it. No file in it is replaced
         dir: PathBuf,
+        /// Go on without the erasures and revocations of later backups that cannot be read
+        #[arg(long)]
+        skip_unreadable: bool,
         #[command(flatten)]
         pace: PaceArgs,
     },

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use weft_backup::{Backup, Error, Key, Repository, Retention, Store, Transfer};
+use weft_backup::{Amended, Backup, Error, Key, Repository, Retention, Store, Transfer};
 
 use crate::args::{BackupCommand, ConnectArgs, KeepArgs, PaceArgs, RepositoryArgs};
 use crate::connect::{close, connect};
@@ -20,6 +20,11 @@ use crate::{human, output};
 const REPAIR_HINT: &str = "put back a copy of it. Or delete it and run `weft backup create`, which stores again what the \
                            cluster still has. `weft backup prune` repairs an index";
 
+const AFTER_AMENDMENT: &str = "\
+other access keys work as before; each user needs a new credential: weft user renew NAME --out FILE, or weft login
+groups, roles and policies are those of the restored backup, and mirrors are paused
+repeat the erasures and revocations that came after the newest backup";
+
 /// Runs a `weft backup` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, command: BackupCommand, json: bool) -> Result<(), Failure> {
     match command {
@@ -31,11 +36,11 @@ pub(crate) async fn run(to: &ConnectArgs, command: BackupCommand, json: bool) ->
             let retention = retention(keep)?;
             prune(&open(&repository).await?, &retention, dry_run, &pace, json).await
         }
-        BackupCommand::Restore { repository, id, pace } => {
-            restore(to, &open(&repository).await?, &id, &pace, json).await
+        BackupCommand::Restore { repository, id, skip_unreadable, pace } => {
+            restore(to, &open(&repository).await?, &id, skip_unreadable, &pace, json).await
         }
-        BackupCommand::Get { repository, id, path, dir, pace } => {
-            get(&open(&repository).await?, &id, &path, &dir, &pace, json).await
+        BackupCommand::Get { repository, id, path, dir, skip_unreadable, pace } => {
+            get(&open(&repository).await?, &id, &path, &dir, skip_unreadable, &pace, json).await
         }
     }
 }
@@ -49,6 +54,10 @@ impl<T> Doing<T> for weft_backup::Result<T> {
                 Error::NoRepository(_) => Err(failure.hint("check the location, or make one with `weft backup init`")),
                 Error::Missing(name) | Error::Damaged(name) if name == "config" => {
                     Err(failure.hint("put back a copy of it, which is the same for all backups"))
+                }
+                Error::LaterUnreadable { .. } => {
+                    Err(failure
+                        .hint("repair that backup, or pass --skip-unreadable to go on with what the others know"))
                 }
                 error if error.is_damage() => {
                     Err(failure.hint("`weft backup verify --deep` shows which backups are intact"))
@@ -252,11 +261,15 @@ async fn restore(
     to: &ConnectArgs,
     repository: &Repository,
     id: &str,
+    skip_unreadable: bool,
     pace: &PaceArgs,
     json: bool,
 ) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let restored = repository.restore(&client, id, &transfer(pace)).await.doing("restore the backup")?;
+    let restored = repository
+        .restore(&client, id, &transfer(pace).skipping_unreadable(skip_unreadable))
+        .await
+        .doing("restore the backup")?;
     let backup = &restored.backup;
 
     if let Some((name, before, now)) = restored.fewer_replicas.first() {
@@ -275,12 +288,38 @@ async fn restore(
         human::bytes(backup.bytes),
         volume_names(backup).len()
     );
+
+    warn_of_skipped(&restored.amended);
+    let Amended { by, skipped, withdrawn, .. } = &restored.amended;
+    if !by.is_empty() {
+        text += &format!("\napplied the erasures and revocations of the later backup {}", by.join(", "));
+        text.extend(withdrawn.versions.iter().map(|version| format!("\n  erased: {}", version.escape_debug())));
+        text.extend(withdrawn.users.iter().map(|user| format!("\n  revoked: user {user}")));
+        text += &format!("\n  revoked access keys: {}; revoked grants: {}", withdrawn.keys, withdrawn.grants);
+    }
     if backup.cluster.has_users {
-        text += &format!("\n{}", super::standby::AFTERWARDS);
+        text += &format!("\n{}", if by.is_empty() { super::standby::AFTERWARDS } else { AFTER_AMENDMENT });
     }
 
-    output::done(json, backup_json(backup), text)?;
+    let mut value = backup_json(backup);
+    value["later"] = json!({
+        "applied": by,
+        "skipped": skipped,
+        "erased": withdrawn.versions,
+        "revoked_users": withdrawn.users,
+        "revoked_keys": withdrawn.keys,
+        "revoked_grants": withdrawn.grants,
+    });
+    output::done(json, value, text)?;
     close(&client).await
+}
+
+fn warn_of_skipped(amended: &Amended) {
+    for id in &amended.skipped {
+        output::warning(&Failure::new(format!(
+            "the later backup {id} cannot be read, so its erasures and revocations may be missing: repeat them"
+        )));
+    }
 }
 
 async fn get(
@@ -288,11 +327,19 @@ async fn get(
     id: &str,
     path: &ClusterPath,
     dir: &Path,
+    skip_unreadable: bool,
     pace: &PaceArgs,
     json: bool,
 ) -> Result<(), Failure> {
     let from = Path::new(OsStr::from_bytes(path.as_bytes()));
-    let got = repository.get(id, from, dir, &Arc::new(transfer(pace))).await.doing(format!("get {path}"))?;
+    let got = repository
+        .get(id, from, dir, &Arc::new(transfer(pace).skipping_unreadable(skip_unreadable)))
+        .await
+        .doing(format!("get {path}"))?;
+    warn_of_skipped(&got.amended);
+    for erased in &got.erased {
+        output::warning(&Failure::new(format!("{} was erased, and is left out", escape_path(erased))));
+    }
     for skipped in &got.skipped {
         output::warning(&Failure::new(format!(
             "{} is a device, socket or pipe, and was left out",

@@ -8,6 +8,7 @@
 //! chunks included ([`import`], [`intake`]). See `docs/internals/backup.md`.
 
 mod adopt;
+pub mod amend;
 pub mod browse;
 pub mod handover;
 pub mod hold;

@@ -178,6 +178,11 @@ pub(crate) fn site_import() -> Bytes {
     Key::of(SITE).u8(12).done()
 }
 
+/// The cluster's records of erasures.
+pub(crate) fn site_erasure_tables() -> [KeyRange; 2] {
+    [168, 176].map(|table| prefixed(&[SITE, table]))
+}
+
 /// When the cluster's last backup began.
 pub(crate) fn site_last_backup() -> Bytes {
     Key::of(SITE).u8(13).done()

@@ -1,5 +1,6 @@
 //! Backups, standbys, and the undoing of mistakes.
 
+mod erasures;
 mod handover;
 mod inventory;
 mod kills;
