@@ -44,10 +44,8 @@ impl Replicator {
             return Ok(());
         }
 
-        // Only a guarded source has restrictions. They also hold for a mirror that can no longer follow it.
-        if governance.policies.is_some() {
-            Box::pin(self.take_restrictions(target, offered.volume, common.epoch, offered.latest.epoch)).await?;
-        }
+        // They also hold for a mirror that can no longer follow its source.
+        Box::pin(self.take_restrictions(target, offered.volume, common.epoch, offered.latest.epoch)).await?;
         if common.id != target.base.id {
             return Err(self.give_way(target, offered.volume).await);
         }

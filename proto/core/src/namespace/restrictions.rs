@@ -167,16 +167,13 @@ pub(crate) fn restrict(tx: &mut Tx<'_>, list: &[(Birth, Restriction)]) -> Result
     let space = tx.head.space;
     if list.iter().any(|(_, each)| !each.inherited.is_empty()) && !Guard::exists(&tx.out, space)? {
         labels::check_unleased(tx)?;
+        tx.out.put(keys::guard(space), codec::encode(&Guard::default()));
     }
     store(&mut tx.out, space, list).map(|()| Outcome::Stepped { more: false })
 }
 
-/// As [`restrict`], for records that no client has cached.
+/// As [`restrict`], without guarding the space.
 pub(crate) fn store(out: &mut Overlay<'_>, space: SpaceId, list: &[(Birth, Restriction)]) -> Result<(), Fail> {
-    if !Guard::exists(out, space)? {
-        out.put(keys::guard(space), codec::encode(&Guard::default()));
-    }
-
     let mut summary = RestrictionSummary::of(out, space)?;
     for (dir, new) in list {
         let (position, mut restriction) = stored(out, space, *dir)?;

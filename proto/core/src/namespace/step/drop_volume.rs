@@ -13,7 +13,6 @@ use crate::namespace::clone::{self, Origin};
 use crate::namespace::fail::Fail;
 use crate::namespace::fence;
 use crate::namespace::inode::{Extent, ExtentBody};
-use crate::namespace::labels::Guard;
 use crate::namespace::lease;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
@@ -71,8 +70,7 @@ pub(crate) fn drop_volume(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Out
     }
 
     // The restrictions go with the last volume of their space.
-    let is_last = Guard::exists(out, head.space)?
-        && crate::machine::volume_list(out)?.iter().all(|(_, space)| *space != head.space);
+    let is_last = crate::machine::volume_list(out)?.iter().all(|(_, space)| *space != head.space);
     let restrictions = is_last.then(|| keys::all_restrictions(head.space));
     for bounds in keys::all_of_volume(volume).into_iter().chain([keys::dying_of(volume, Epoch(0))]).chain(restrictions)
     {
