@@ -64,6 +64,13 @@ impl Request<'_> {
         if let Some(event) = event {
             self.record(event).await;
         }
+
+        if let Some(policy) = policy
+            && *attach
+            && self.strict.contains(policy)
+        {
+            Box::pin(self.cover(group, policy, false)).await?;
+        }
         Ok(true)
     }
 

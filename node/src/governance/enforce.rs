@@ -456,6 +456,7 @@ impl Request<'_> {
         Judge::new(view, self.volume, guard, self.subject(cred))
             .with_cache(&self.enforcer.bindings)
             .with_strict(&self.strict)
+            .with_client_level(self.level)
     }
 
     pub(super) fn subject<'a>(&'a self, cred: &'a Cred) -> Subject<'a> {

@@ -34,6 +34,12 @@ impl Enforcer {
             VolumeAsk::KeepsInputs(epoch) => {
                 Box::pin(self.keeps_inputs(group, volume, epoch)).await.map(GovernAnswer::KeepsInputs)
             }
+            VolumeAsk::BindRoot { policy, user, map_version } => {
+                Box::pin(self.bind_root(group, volume, policy, user, map_version)).await.map(GovernAnswer::Volumes)
+            }
+            VolumeAsk::NestedVolumes { map_version } => {
+                Box::pin(self.nested_volumes(group, volume, map_version)).await.map(GovernAnswer::Volumes)
+            }
             VolumeAsk::MayHaveDependent { path, version, digest } => {
                 let search =
                     |view: &dyn View| guard::may_have_dependent(view, volume, &path, version, digest.as_deref());
@@ -75,6 +81,10 @@ impl Request<'_> {
             VolumeAsk::FindJunctions(slots) => {
                 self.find_junctions(group, given, slots).await.map(GovernAnswer::Junctions)
             }
+            VolumeAsk::Cover { policy, dry_run } => {
+                Box::pin(self.cover(group, &policy, dry_run)).await.map(GovernAnswer::Volumes)
+            }
+            VolumeAsk::BindRoot { .. } | VolumeAsk::NestedVolumes { .. } => Err(Refusal::NotPermitted),
             VolumeAsk::Attachments => {
                 let list = |view: &dyn View| {
                     let Some((_, record)) = Guard::of_volume(view, self.volume)? else { return Ok(None) };
@@ -175,7 +185,9 @@ impl Request<'_> {
     /// The id of a directory that the caller may read, or governs.
     pub(super) async fn readable(&self, group: &Group, cred: &Cred, dir: Ino) -> Result<EntryId, Refusal> {
         group.level()?.require(FeatureLevel::RECOVERY)?;
-        match group.read(|view| self.judging(view, cred, |judge| judge.inspect(dir))).await? {
+        let inspection = group.read(|view| self.judging(view, cred, |judge| judge.inspect(dir))).await?;
+        group.read_local(|view| self.judging(view, cred, |judge| judge.admits_client(dir)))??;
+        match inspection {
             Some(found) if found.readable || governs(self.user, self.tenant()) => self.entry_id(dir).await,
             Some(_) => Err(Refusal::Denied),
             None => Err(Refusal::NoEntry),

@@ -3,6 +3,7 @@
 
 mod aliases;
 mod attach;
+mod below;
 mod confine;
 mod dependents;
 mod enforce;
@@ -12,6 +13,7 @@ mod holds;
 mod inherit;
 mod inspect;
 pub(crate) mod leader;
+mod leases;
 mod liveness;
 mod locate;
 mod locks;

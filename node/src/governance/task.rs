@@ -74,6 +74,7 @@ pub(crate) async fn run(enforcer: Arc<Enforcer>, groups: Arc<Groups>, mut stop: 
         () = stopped(&mut stop) => {}
         () = report => {}
         () = recall => {}
+        () = Box::pin(super::below::reconcile(&enforcer, &groups)) => {}
         () = Box::pin(super::holds::follow_purges(&enforcer, &groups)) => {}
     }
 }

@@ -261,6 +261,7 @@ impl MetaService {
         };
         let mut notes = Vec::new();
         let mut events = Vec::new();
+        let mut moved = Vec::new();
         let mut _turn = None;
         if let Some(request) = &request {
             _turn = request.turn_for(&parsed.op).await?;
@@ -278,6 +279,7 @@ impl MetaService {
             }
             with_timeout(limit, Box::pin(request.check_protection(&group, &mut caller.cred, &parsed.op))).await?;
             with_timeout(limit, Box::pin(request.screen_locks(&group, &caller.cred, &mut parsed.op))).await?;
+            moved = with_timeout(limit, Box::pin(request.keep_covered(&group, &caller.cred, &parsed.op))).await?;
             events = request.change_events(&group, &caller.cred, &parsed.op);
         }
         if let Some(refusal) = disk_space::shortage(&self.groups, &group, &parsed.op) {
@@ -308,13 +310,19 @@ impl MetaService {
         let target = guard::target_of(Err(&parsed.op));
         let published = events.iter().find_map(|event| governance::published(event, &parsed.op));
         group.activity().note_mutation(&parsed.op);
+        let leasing = parsed.op.asks_for_leases().then(|| Box::new((caller.clone(), parsed.op.clone())));
         let command = Command::Op { volume: parsed.volume, op: parsed.op };
         // Below that level there are no fences.
         let is_fenced = fence_version > 0 && group.level()? >= FeatureLevel::REFERENCES;
         let fence_version = if is_fenced { fence_version } else { 0 };
-        let outcome = group.propose_fenced(Some(caller), command, fence_version, limit).await;
+        let mut outcome = group.propose_fenced(Some(caller), command, fence_version, limit).await;
         note(&outcome);
         if let Some(request) = &request {
+            request.recall_moved(&group, moved);
+            if let Some(leasing) = leasing {
+                let (caller, op) = *leasing;
+                outcome = outcome.and_then(|granted| request.confirm_leases(&group, &caller, op, granted));
+            }
             request.audit(&group, &notes, target, outcome.as_ref().err());
             if let Some((ledger, version)) = published.filter(|_| outcome.is_ok()) {
                 Box::pin(request.note_version(&group, ledger, version)).await;

@@ -45,7 +45,7 @@ pub struct Cred {
     pub gid: u32,
     /// Supplementary groups.
     pub gids: Vec<u32>,
-    /// The calling process, for logs.
+    /// The calling process, for logs. The top bit marks a [guest](Cred::into_guest).
     pub pid: u32,
     /// Mode bits to clear on new inodes, unless the parent directory has a default ACL.
     pub umask: u16,
@@ -56,9 +56,29 @@ pub struct Cred {
 }
 
 impl Cred {
+    /// No process id has this bit.
+    const GUEST: u32 = 1 << 31;
+
     /// The superuser, for internal operations.
     pub fn root() -> Cred {
         Cred::default()
+    }
+
+    /// Marks a *guest*: a local user of a shared mount other than the one who mounted. It passes no strict policy. The
+    /// uid cannot tell them apart, since several local users may map to `nobody`.
+    #[must_use]
+    pub fn into_guest(self) -> Cred {
+        Cred { pid: self.pid | Cred::GUEST, ..self }
+    }
+
+    /// `pid` without the mark of a guest.
+    pub fn process_id(&self) -> u32 {
+        self.pid & !Cred::GUEST
+    }
+
+    /// See [`Cred::into_guest`].
+    pub fn is_guest(&self) -> bool {
+        self.pid & Cred::GUEST != 0
     }
 }
 

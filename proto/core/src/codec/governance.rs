@@ -122,6 +122,9 @@ code_enum!(VolumeAsk {
     115 => ErasedVersions { epoch, dir },
     116 => TraceVersion { dir, version },
     117 => EraseSource { dir, path, version, reason },
+    172 => Cover { policy, dry_run },
+    173 => BindRoot { policy, user, map_version },
+    174 => NestedVolumes { map_version },
 });
 code_enum!(GovernAnswer {
     1 => Done,
@@ -150,6 +153,7 @@ code_enum!(GovernAnswer {
     115 => ErasedVersions(versions),
     116 => VersionTrace(trace),
     117 => SourceCopies(copies),
+    172 => Volumes(all),
 });
 code_struct!(Governing { attached, inherited, strict, is_erased });
 code_struct!(Inherited { policy, input, is_lifted });

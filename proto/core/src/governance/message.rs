@@ -122,6 +122,13 @@ pub enum VolumeAsk {
     /// `KeepsInputs`, for the snapshots that the volume took itself, or one of them. The caller may list the root,
     /// governs it, or is a node. Needs feature level 12.
     KeepsInputs(Option<Epoch>),
+    /// `Volumes`: the live ones below the places in the volume's group that have a policy. Attaches it to their roots.
+    /// Governors only; needs feature level 12.
+    Cover { policy: String, dry_run: bool },
+    /// `Volumes`: this one, unless its root had the policy already. Attaches it for `user`. Nodes only.
+    BindRoot { policy: String, user: String, map_version: u64 },
+    /// `Volumes`: those that its junctions lead to. Nodes only.
+    NestedVolumes { map_version: u64 },
     /// `MayHaveDependent`; see [`crate::access::guard::may_have_dependent`]. The volume may be deleted, or closed to the
     /// caller. Only nodes and governors may leave out the digest. Nodes before feature level 12 lack it.
     MayHaveDependent { path: String, version: u64, digest: Option<String> },
@@ -182,6 +189,8 @@ pub enum GovernAnswer {
     PinUsage { users: Vec<PinUsage>, next: Bytes },
     /// Whether there is a pin or a hold whose release is not proven gone.
     KeepsInputs(bool),
+    /// As the request describes them.
+    Volumes(Vec<VolumeId>),
     /// False if the volume is proven to have none.
     MayHaveDependent(bool),
     /// Their names, sorted.

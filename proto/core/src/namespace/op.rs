@@ -129,6 +129,11 @@ pub enum Op {
 }
 
 impl Op {
+    /// Whether it asks for leases of any kind.
+    pub fn asks_for_leases(&self) -> bool {
+        matches!(self, Op::Lease { .. } | Op::Reserve { .. } | Op::Share { .. } | Op::LeaseForRemoval { .. })
+    }
+
     /// Whether the operation consumes metadata space. Write-back batches are exempt, because the mount has already
     /// acknowledged them.
     pub fn grows(&self) -> bool {

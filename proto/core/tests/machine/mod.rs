@@ -24,6 +24,7 @@ mod search;
 mod sessions;
 mod snapshots;
 mod spaces;
+mod strict_callers;
 mod tiers;
 mod tracking;
 mod volumes;

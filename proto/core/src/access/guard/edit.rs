@@ -48,6 +48,8 @@ pub enum Edit {
     Keep(Vec<Bound>),
     /// Takes over the policies of a mirror's source. Those that only the mirror has had stay until they are detached.
     Mirror(Vec<Bound>),
+    /// Attaches a policy to the root, also of a mirror or of a volume that can be undeleted.
+    Cover(String),
 }
 
 /// The list of a space while it is edited.
@@ -70,6 +72,10 @@ impl Edit {
         volumes: &[Volume],
         volume: VolumeId,
     ) -> Result<Result<Option<Rebinding>, Refusal>, ViewError> {
+        if matches!(self, Edit::Cover(_)) && volumes.iter().any(|each| each.id == volume && each.is_retained()) {
+            let undeleted = |each: &Volume| Volume { deleting: each.deleting && each.id != volume, ..each.clone() };
+            return split(self.try_plan(view, &volumes.iter().map(undeleted).collect::<Vec<_>>(), volume));
+        }
         split(self.try_plan(view, volumes, volume))
     }
 
@@ -79,6 +85,7 @@ impl Edit {
         let is_set_up = !is_mirror || come_from_source(view, draft.scope.space(), volume)?;
         match self {
             Edit::Keep(moved) if is_mirror || moved.is_empty() && !draft.scope.is_main() => return Ok(None),
+            Edit::Cover(policy) if draft.bounds().any(|bound| *bound == at_root(policy)) => return Ok(None),
             // It has been promoted since it asked its source.
             Edit::Mirror(_) if !is_mirror => return Ok(None),
             Edit::Detach { path, policy } if is_mirror && is_set_up && draft.is_only_local(path, policy)? => {}
@@ -118,6 +125,10 @@ impl Edit {
         }
         Ok(Some(Rebinding { bindings, adopted, labels, changes_rights: !matches!(self, Edit::Keep(_)) }))
     }
+}
+
+fn at_root(policy: &str) -> Bound {
+    Bound { policy: policy.into(), path: Vec::new(), dir: None }
 }
 
 /// Where policies apply in a volume, and whether the labels of its directories say as much.
@@ -183,6 +194,12 @@ impl<'a> Draft<'a> {
                 self.prune().map(|()| None)
             }
             Edit::Mirror(theirs) => self.mirror(theirs).map(|()| None),
+            Edit::Cover(policy) => {
+                let binding = self.scope.bind(at_root(policy));
+                let is_mirror = mirror_token(self.view, self.id())?.is_some();
+                self.add(if is_mirror { binding.into_local() } else { binding });
+                Ok(None)
+            }
         }
     }
 

@@ -5,6 +5,8 @@
 //! be exact, all hard links of a file are in one directory.
 
 mod copies;
+mod below;
+mod callers;
 mod edit;
 mod erased;
 mod index;
@@ -38,6 +40,7 @@ use crate::namespace::{records, snapshot};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 pub use copies::{SOURCE_XATTR, SourceCopies, SourceFiles, VersionTrace, find_source, trace_version};
+pub use below::{GovernedJunction, governed_junctions};
 pub use edit::{Edit, Mirrored, for_mirror};
 pub use erased::ErasureFilter;
 pub use index::BindingCache;
@@ -102,6 +105,8 @@ pub struct Judge<'a> {
     summary: OnceCell<(SpaceId, RestrictionSummary)>,
     /// The names of the strict policies.
     strict: &'a [String],
+    /// The client knows nothing of strict policies.
+    is_old_client: bool,
     /// The directories that the request moves away from the paths that govern them.
     moved: Vec<Bound>,
     /// For the audit trail.
@@ -145,6 +150,7 @@ impl<'a> Judge<'a> {
             index: OnceCell::new(),
             summary: OnceCell::new(),
             strict: &[],
+            is_old_client: false,
             moved: Vec::new(),
             notes: Vec::new(),
             withhold_data: false,
@@ -223,7 +229,10 @@ impl<'a> Judge<'a> {
             true => rules.decide(policy, tenant, user, right, now),
             false => self.decide_inherited(policy),
         };
-        place.deciding(right).into_iter().find(|policy| !gateway && objects(decide(policy)))
+        place.deciding(right).into_iter().find(|policy| match self.exclusion(place, policy) {
+            Some(decision) => objects(decision),
+            None => !gateway && objects(decide(policy)),
+        })
     }
 
     fn allows(&self, place: &Place, right: Right) -> bool {
@@ -239,6 +248,7 @@ impl<'a> Judge<'a> {
     /// Checks the policies, and notes the outcome.
     fn require(&mut self, place: &Place, right: Right) -> Result<(), Fail> {
         use crate::governance::audit::action;
+        self.check_client(place)?;
         if let Some(policy) = self.objecting_policy(place, right, |decision| !decision.allows()) {
             return Err(self.deny(place, right, policy));
         }
@@ -262,6 +272,8 @@ impl<'a> Judge<'a> {
 
     /// Following a path needs either right. Governors may follow any, to attach and explain policies.
     fn require_search(&mut self, place: &Place) -> Result<(), Fail> {
+        self.check_caller(place)?;
+
         // An inherited policy leaves writing to file permissions.
         let may_write = place.inherited().next().is_none() || may_use(self.subject.cred, place.inode(), WRITE);
         let either = self.allows_strictly(place, Right::Read) || may_write && self.allows_strictly(place, Right::Write);

@@ -47,7 +47,8 @@ impl<'a> Judge<'a> {
             for (attr, extents) in all {
                 let has_moved = epoch.is_some()
                     && records::inode_if(&now, self.volume, attr.ino)?.is_some_and(|file| file.parent != *dir);
-                if !(is_on_the_way || has_moved)
+                // A hard link from before the guard is governed by another directory.
+                if !(is_on_the_way || has_moved || attr.parent != *dir)
                     || self.place(epoch, attr.ino)?.deciding(Read).is_subset(&place.deciding(Read))
                 {
                     files.push((attr, extents));
@@ -71,7 +72,7 @@ impl<'a> Judge<'a> {
     pub fn op(&mut self, client: ClientId, op: &mut Op) -> Result<Result<(), Refusal>, ViewError> {
         match op {
             Op::Share { dirs } => {
-                dirs.retain(|dir| self.place(None, *dir).is_ok_and(|place| self.allows_strictly(&place, Read)));
+                dirs.retain(|dir| self.may_cache(*dir).unwrap_or(false));
             }
             Op::LeaseForRemoval { dirs } => dirs.retain(|dir| self.write_lease(*dir).is_ok()),
             _ => {}
@@ -88,6 +89,9 @@ impl<'a> Judge<'a> {
         client: ClientId,
         items: &'a [WriteBackItem],
     ) -> Result<Vec<Result<(), Refusal>>, ViewError> {
+        // Its lease is older than the strict policy, and it has acknowledged these changes.
+        self.is_old_client = false;
+
         let mut all = Vec::new();
         let mut last = None::<(&WriteBackItem, Result<(), Refusal>)>;
         for item in items {
@@ -114,7 +118,8 @@ impl<'a> Judge<'a> {
             Query::At { epoch, query } => self.query_at(Some(*epoch), query),
             Query::Lookup { parent, name } => {
                 let dir = self.reach(epoch, *parent)?.named(name);
-                self.require_search(&dir)
+                self.require_search(&dir)?;
+                self.check_snapshot_entry(epoch, *parent, name)
             }
             Query::Readdir { dir: ino, .. } | Query::Contents { dir: ino, .. } => self.read(epoch, *ino),
             Query::GetXattr { ino, name } if name.as_bytes().starts_with(b"user.") => self.read(epoch, *ino),
@@ -218,6 +223,7 @@ impl<'a> Judge<'a> {
             Op::Switch(_) | Op::Switches { .. } => op.switches().iter().try_for_each(|switch| self.switch(switch)),
             Op::Lease { dir, .. } | Op::Reserve { dir, .. } => self.write_lease(*dir),
             Op::Lock { ino, held, .. } if !held.is_empty() => self.require_search(&self.place(None, *ino)?),
+            Op::Pin { .. } => self.check_pin(),
             Op::DropSnapshot { .. } => self.change(Ino::ROOT).map(drop),
             Op::Lock { .. }
             | Op::Accessed { .. }
@@ -230,7 +236,6 @@ impl<'a> Judge<'a> {
             | Op::ScheduleSnapshots { .. }
             | Op::SettleClone
             | Op::Mirror(_)
-            | Op::Pin { .. }
             | Op::Unpin { .. } => Ok(()),
         }
     }
@@ -278,7 +283,7 @@ impl<'a> Judge<'a> {
     }
 
     /// A directory under the policies that govern whatever has a name in it.
-    fn entry(&self, dir: &Place, name: &Name) -> Result<Place, Fail> {
+    pub(super) fn entry(&self, dir: &Place, name: &Name) -> Result<Place, Fail> {
         let ending = self.paths_through(dir, name)?.into_iter().filter(|(_, rest)| rest.is_empty());
         Ok(dir.with(ending.map(|(bound, _)| bound.policy)))
     }
@@ -293,7 +298,7 @@ impl<'a> Judge<'a> {
         self.require(&changed, Write).map(|()| dir)
     }
 
-    fn lookup(&self, parent: Ino, name: &Name) -> Result<Option<(Ino, Kind)>, Fail> {
+    pub(super) fn lookup(&self, parent: Ino, name: &Name) -> Result<Option<(Ino, Kind)>, Fail> {
         Ok(match records::dirent(&seen(self.view, self.volume, None)?, self.volume, parent, name)? {
             Some(Dirent::Inode { ino, kind }) => Some((ino, kind)),
             Some(Dirent::Junction(_)) | None => None,

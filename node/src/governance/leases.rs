@@ -1,0 +1,69 @@
+//! Keeps a lease from outlasting the decision that allowed it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weft_core::entry::Caller;
+use weft_core::ids::Ino;
+use weft_core::namespace::labels::Guard;
+use weft_core::namespace::op::Op;
+use weft_core::namespace::outcome::Outcome;
+use weft_core::namespace::restrictions::{self, RestrictionSummary};
+use weft_core::refusal::Refusal;
+
+use super::Request;
+use crate::meta::Group;
+
+const RECALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Request<'_> {
+    /// Decides a request for leases again once it is applied: a restriction that overtook it found no lease to recall.
+    /// The client never learns of a lease that fails here, as after a lost reply.
+    pub(crate) fn confirm_leases(
+        &self,
+        group: &Group,
+        caller: &Caller,
+        mut op: Op,
+        mut outcome: Outcome,
+    ) -> Result<Outcome, Refusal> {
+        group.read_local(|view| {
+            let Some((space, guard)) = Guard::of_volume(view, self.volume)? else { return Ok(Ok(())) };
+            if self.strict.is_empty() && RestrictionSummary::of(view, space)?.position == 0 {
+                return Ok(Ok(()));
+            }
+            self.judge(view, &guard, &caller.cred).op(caller.client, &mut op)
+        })??;
+
+        if let Outcome::Shared { dirs, .. } | Outcome::LeasedForRemoval { dirs, .. } = &mut outcome
+            && let Op::Share { dirs: allowed } | Op::LeaseForRemoval { dirs: allowed } = &op
+        {
+            dirs.retain(|dir| allowed.contains(dir));
+        }
+        Ok(outcome)
+    }
+
+    /// Recalls the leases in trees that have moved under a strict policy. It does not wait, because the mover may return
+    /// its own only after the reply.
+    pub(crate) fn recall_moved(&self, group: &Arc<Group>, tops: Vec<Ino>) {
+        if tops.is_empty() {
+            return;
+        }
+
+        let group = group.clone();
+        let volume = self.volume;
+        tokio::spawn(async move {
+            let recall = async {
+                let leases = group.read_local(|view| match Guard::of_volume(view, volume)? {
+                    Some((space, _)) => restrictions::leases_within(view, space, &tops),
+                    None => Ok(Vec::new()),
+                })?;
+                group.recall_listed(&leases, Instant::now() + RECALL_TIMEOUT).await
+            };
+            // A new leader recalls all leases in guarded spaces.
+            if let Err(refusal) = recall.await {
+                tracing::debug!(%refusal, "failed to recall the leases in a moved directory");
+            }
+        });
+    }
+}

@@ -1,0 +1,128 @@
+//! Which junctions are under a policy, and which mutations would put one under a strict policy.
+
+use std::collections::BTreeSet;
+
+use super::place::Place;
+use super::{Judge, Subject, seen, split};
+use crate::access::principal::Principal;
+use crate::entry::Cred;
+use crate::governance::{Right, Rules};
+use crate::ids::{Ino, TenantId, VolumeId};
+use crate::name::Name;
+use crate::namespace::fail::Fail;
+use crate::namespace::inode::{Dirent, Kind, SlotRef};
+use crate::namespace::labels::Guard;
+use crate::namespace::names::Candidate;
+use crate::namespace::op::{Op, RenameMode};
+use crate::namespace::switch::Source;
+use crate::namespace::{records, snapshot};
+use crate::refusal::Refusal;
+use crate::view::{View, ViewError};
+
+/// A junction that clients can follow.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GovernedJunction {
+    /// Where it leads.
+    pub slot: SlotRef,
+    /// The directories above it in its volume.
+    pub dirs: Vec<Ino>,
+    /// Those of its path, attached or inherited.
+    pub policies: BTreeSet<String>,
+}
+
+/// Those of its space's candidates that a volume has.
+///
+/// # Errors
+/// The store failed.
+pub fn governed_junctions(
+    view: &dyn View,
+    volume: VolumeId,
+    candidates: &BTreeSet<Candidate>,
+) -> Result<Result<Vec<GovernedJunction>, Refusal>, ViewError> {
+    // Where policies apply does not depend on the caller.
+    let user = Principal::default();
+    let cred = Cred::root();
+    let rules = Rules::default();
+    let subject = Subject { user: &user, cred: &cred, rules: &rules, tenant: TenantId(0), now: 0, gateway: false };
+
+    let guard = Guard::of_volume(view, volume)?.map(|(_, guard)| guard).unwrap_or_default();
+    split(Judge::new(view, volume, &guard, subject).junctions(candidates))
+}
+
+impl Judge<'_> {
+    /// The strict policies above a new junction. None if the state machine is going to refuse it.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn strict_above(&self, parent: Ino, name: &Name) -> Result<Result<Vec<String>, Refusal>, ViewError> {
+        let find = || {
+            let layers = seen(self.view, self.volume, None)?;
+            if self.subject.cred.uid != 0 || records::dirent(&layers, self.volume, parent, name)?.is_some() {
+                return Ok(Vec::new());
+            }
+            Ok::<_, Fail>(self.strict_of(&self.entry(&self.place(None, parent)?, name)?))
+        };
+        split(find())
+    }
+
+    /// The directories that a mutation moves under a further strict policy, each with that policy.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn entering(&self, op: &Op) -> Result<Vec<(Ino, String)>, ViewError> {
+        let mut moves = Vec::new();
+        if let Op::Rename { parent, name, new_parent, new_name, mode } = op {
+            moves.push(self.gained(*parent, name, *new_parent, new_name));
+            if *mode == RenameMode::Exchange {
+                moves.push(self.gained(*new_parent, new_name, *parent, name));
+            }
+        }
+        for switch in op.switches() {
+            if let Source::Entry { parent, name } = &switch.source {
+                moves.push(self.gained(*parent, name, switch.parent, &switch.name));
+            }
+        }
+
+        let mut all = Vec::new();
+        for gained in moves {
+            // The state machine reports a missing directory.
+            all.extend(split(gained)?.unwrap_or_default());
+        }
+        Ok(all)
+    }
+
+    fn gained(&self, parent: Ino, name: &Name, new_parent: Ino, new_name: &Name) -> Result<Vec<(Ino, String)>, Fail> {
+        let Some((dir, Kind::Directory)) = self.lookup(parent, name)? else { return Ok(Vec::new()) };
+        let before = self.strict_of(&self.place(None, dir)?);
+
+        let to = self.place(None, new_parent)?;
+        let to = to.with(self.paths_through(&to, new_name)?.into_iter().map(|(bound, _)| bound.policy));
+        let gained = self.strict_of(&to).into_iter().filter(|policy| !before.contains(policy));
+        Ok(gained.map(|policy| (dir, policy)).collect())
+    }
+
+    fn strict_of(&self, place: &Place) -> Vec<String> {
+        let all = place.deciding(Right::Read);
+        all.into_iter().filter(|policy| self.is_strict_at(place, policy)).map(String::from).collect()
+    }
+
+    fn junctions(&self, candidates: &BTreeSet<Candidate>) -> Result<Vec<GovernedJunction>, Fail> {
+        let mut found = Vec::new();
+        // A mirror hides its junctions.
+        if records::head(self.view, self.volume)?.shown != snapshot::NONE {
+            return Ok(found);
+        }
+
+        let layers = seen(self.view, self.volume, None)?;
+        for Candidate { slot, dir, name } in candidates {
+            if records::dirent(&layers, self.volume, *dir, name)? == Some(Dirent::Junction(*slot)) {
+                let place = self.entry(&self.place(None, *dir)?, name)?;
+                let dirs = place.chain.iter().map(|(ino, _)| *ino).collect();
+                let policies = place.deciding(Right::Read).into_iter().map(String::from).collect();
+                found.push(GovernedJunction { slot: *slot, dirs, policies });
+            }
+        }
+        Ok(found)
+    }
+}
