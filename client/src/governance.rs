@@ -12,7 +12,7 @@ pub use weft_core::governance::{
 };
 use weft_core::governance::{GovernAnswer, GovernAsk, VolumeAsk};
 pub use weft_core::ids::TenantId;
-use weft_core::ids::{Ino, SlotId};
+use weft_core::ids::{Ino, SlotId, VolumeId};
 use weft_core::namespace::op::Op;
 use weft_core::refusal::Refusal;
 
@@ -142,6 +142,18 @@ impl Volume {
     /// As [`Volume::guard`]; the volume is a clone that inherits the policy; the feature level is below 6.
     pub async fn detach_policy(&self, path: &str, policy: &str) -> Result<()> {
         self.ask(&Cred::root(), VolumeAsk::Detach { path: path.into(), policy: policy.into() }).await.map(drop)
+    }
+
+    /// Attaches a policy to the roots of the volumes below it, wherever it applies in this volume's metadata group.
+    /// Returns those volumes.
+    ///
+    /// # Errors
+    /// The caller does not govern the policy or one of those volumes; the feature level is below 12.
+    pub async fn cover_in_group(&self, policy: &str, dry_run: bool) -> Result<Vec<VolumeId>> {
+        match self.ask(&Cred::root(), VolumeAsk::Cover { policy: policy.into(), dry_run }).await? {
+            GovernAnswer::Volumes(covered) => Ok(covered),
+            _ => Err(unexpected()),
+        }
     }
 
     /// What governs each of up to 1,024 inodes in the live volume; `None` for one that does not exist.

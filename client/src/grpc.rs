@@ -55,6 +55,7 @@ pub(crate) struct Grpc {
     as_gateway: AtomicBool,
     process: OnceLock<pb::ClientProcess>,
     has_fences: AtomicBool,
+    has_guests: AtomicBool,
 }
 
 struct NodeChannels {
@@ -68,8 +69,17 @@ struct NodeChannels {
 
 impl Grpc {
     pub(crate) fn new(dial: Arc<dyn Dial>, data_connections: usize) -> Grpc {
-        let (nodes, tickets, as_gateway, has_fences, process) = Default::default();
-        Grpc { dial, data_connections: data_connections.max(1), nodes, tickets, as_gateway, has_fences, process }
+        let (nodes, tickets, as_gateway, has_fences, has_guests, process) = Default::default();
+        Grpc {
+            dial,
+            data_connections: data_connections.max(1),
+            nodes,
+            tickets,
+            as_gateway,
+            has_fences,
+            has_guests,
+            process,
+        }
     }
 
     /// Adds the fields that only a request to a volume has.
@@ -194,6 +204,14 @@ impl Servers for Grpc {
 
     fn has_fences(&self) -> bool {
         self.has_fences.load(Ordering::Relaxed)
+    }
+
+    fn serve_guests(&self) {
+        self.has_guests.store(true, Ordering::Relaxed);
+    }
+
+    fn has_guests(&self) -> bool {
+        self.has_guests.load(Ordering::Relaxed)
     }
 
     fn act_as_gateway(&self) {
@@ -482,11 +500,16 @@ impl Servers for Grpc {
     async fn apply(
         &self,
         addr: &str,
-        call: Call,
+        mut call: Call,
         group: GroupId,
         volume: VolumeId,
         op: &Op,
     ) -> Result<Outcome, Refusal> {
+        // What is cached under a lease is served to every local user.
+        if op.asks_for_leases() && self.has_guests() {
+            call.cred = call.cred.into_guest();
+        }
+
         let wait = call.wait;
         let fence_version = call.fence_version;
         let mut request = convert::apply_request(envelope(call), group, volume, op);

@@ -13,6 +13,7 @@
 //! |---|---|
 //! | `Client::invalidations` | Subscribes to invalidations |
 //! | `Client::write_loss_count` | Detects lost write-back batches, which invalidate caches keyed by file version |
+//! | `Client::serve_guests` | Keeps data under strict policies out of caches that several local users share |
 //! | `Client::lease_stats` | Returns the [`LeaseStats`] |
 //! | `Volume::cache_ttl` | The TTL of results about a directory |
 //! | `Volume::attr_cache_ttl` | The TTL of an inode's attributes |
@@ -69,6 +70,12 @@ impl Client {
         self.shared.losses.load(Ordering::Acquire)
     }
 
+    /// Declares that some callers are [guests](Cred::into_guest). The client then gets no lease under a strict policy.
+    /// Call it before the first request to a volume.
+    pub fn serve_guests(&self) {
+        self.shared.servers.serve_guests();
+    }
+
     /// Lease counters, including the requests that leases have saved.
     pub fn lease_stats(&self) -> LeaseStats {
         self.shared.leases.stats()
@@ -93,8 +100,11 @@ impl Volume {
 
     /// Like [`Volume::cache_ttl`], for an inode's entry in a directory.
     pub fn entry_cache_ttl(&self, dir: Ino, attr: &Attr, asked: Instant) -> Duration {
+        let servers = &self.client.shared.servers;
         match self.state {
             HandleState::Live => self.client.shared.sure_of_name(self.info.id, dir, attr, asked),
+            // A guest must not follow a name that another user has looked up.
+            HandleState::At(_) if servers.has_guests() && servers.is_guarded(self.info.space) => Duration::ZERO,
             // A deleted snapshot may stay visible for this long.
             HandleState::List | HandleState::At(_) => MAX_TTL,
         }

@@ -171,6 +171,12 @@ pub(crate) trait Servers: Send + Sync + 'static {
     fn has_fences(&self) -> bool;
     /// Sends later requests as a gateway's.
     fn act_as_gateway(&self) {}
+    /// Asks for later leases as a guest.
+    fn serve_guests(&self) {}
+    /// Whether [`Servers::serve_guests`] was called.
+    fn has_guests(&self) -> bool {
+        false
+    }
     /// `Site.Govern` or, for a volume, `Meta.Guard`.
     async fn govern(
         &self,

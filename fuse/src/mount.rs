@@ -42,6 +42,14 @@ pub struct MountOptions {
     pub read_ahead_kib: u32,
 }
 
+impl MountOptions {
+    /// Whether other local users can use a mount with this client.
+    pub fn is_shared(&self, client: &Client) -> bool {
+        // A policy that is not strict admits the person, whichever local user asks.
+        self.allow_other.unwrap_or_else(|| is_root() && client.federated_ids().is_none())
+    }
+}
+
 impl Default for MountOptions {
     fn default() -> MountOptions {
         MountOptions {
@@ -189,9 +197,10 @@ pub fn mount_source(
     mut options: MountOptions,
     runtime: Handle,
 ) -> Result<Mounted, MountError> {
-    // Policies admit the person, whichever local user asks.
-    if client.federated_ids().is_some() {
-        options.allow_other.get_or_insert(false);
+    let is_shared = options.is_shared(&client);
+    options.allow_other = Some(is_shared);
+    if is_shared {
+        volume.client().serve_guests();
     }
 
     let (invalidator, waiting) = Invalidator::new();

@@ -34,7 +34,8 @@ async fn open_as(cred: &Cred, place: &InodeRef<weft_client::Volume>, flags: i32)
     match place.volume.open(cred, place.ino, read, write).await {
         Err(error) if error.refusal() == Some(&Refusal::Denied) && flags & FMODE_EXEC != 0 => {
             place.volume.access(cred, place.ino, 1).await?;
-            Ok(place.volume.open(&Cred::root(), place.ino, read, write).await?)
+            let root = if cred.is_guest() { Cred::root().into_guest() } else { Cred::root() };
+            Ok(place.volume.open(&root, place.ino, read, write).await?)
         }
         opened => Ok(opened?),
     }
@@ -201,7 +202,7 @@ impl State {
     ) -> FsResult<(File, Attr)> {
         let (read, write) = access_mode(flags);
         // The kernel has not checked this open, so inferred groups must not count.
-        let cred = &Cred { gids: if cred.pid == 0 { Vec::new() } else { cred.gids.clone() }, ..cred.clone() };
+        let cred = &Cred { gids: if cred.process_id() == 0 { Vec::new() } else { cred.gids.clone() }, ..cred.clone() };
         let file = place.volume.open(cred, found.ino, read, write).await?;
         let attr = if flags & libc::O_TRUNC != 0 && write {
             let mode = if kill_suid { cleared_mode(&place.volume, cred, found.ino).await? } else { None };

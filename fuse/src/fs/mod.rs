@@ -79,6 +79,8 @@ struct State {
     handles: Handles,
     creds: Creds,
     ids: Option<IdMap>,
+    /// The local uid that mounted, if the mount is shared.
+    mounter: Option<u32>,
     capacity: Capacity,
     invalidator: Invalidator,
     snapshots: SnapshotViews,
@@ -113,6 +115,7 @@ impl FileSystem {
                 handles: Handles::default(),
                 creds: Creds::default(),
                 ids,
+                mounter: (options.allow_other == Some(true)).then(|| rustix::process::geteuid().as_raw()),
                 capacity: Capacity::default(),
                 invalidator,
                 snapshots: SnapshotViews::default(),
@@ -384,6 +387,7 @@ impl FileSystem {
 impl State {
     fn cred(&self, process: Process) -> Cred {
         let cred = self.creds.of(process);
+        let cred = if self.mounter.is_some_and(|uid| uid != process.uid) { cred.into_guest() } else { cred };
         match self.ids {
             Some(ids) => ids.cred(cred),
             None => cred,

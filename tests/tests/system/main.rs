@@ -45,6 +45,7 @@ mod runner;
 mod sites;
 mod slow_disks;
 mod snapshots;
+mod strict_reach;
 mod tables;
 mod tiers;
 mod tls;

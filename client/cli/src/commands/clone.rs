@@ -64,6 +64,7 @@ pub(crate) async fn clone(
     let made = client.clone_volume(&source, &from, name, at.as_ref().map(ClusterPath::as_bytes)).await;
     let made = with_junction_hint(made, name, &doing)?;
     super::governance::tenant::allocate(&client, made.info().tenant).await;
+    super::governance::not_strict::warn_of_junction(&client, at.as_ref()).await;
 
     let mut shown = VolumeJson::from(made.info());
     shown.junction = at.as_ref().map(ClusterPath::to_string);

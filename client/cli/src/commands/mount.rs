@@ -64,6 +64,12 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, notify_parent: bool) 
             allow_other: args.allow_other.then_some(true),
             ..MountOptions::default()
         };
+        if options.is_shared(&client) {
+            // Resolving the source may already acquire leases.
+            client.serve_guests();
+            super::governance::not_strict::warn_of_shared_mount(&client).await;
+        }
+
         let (volume, source) = source(&client, args).await?;
         mount_source(client, volume, source, &args.path, options).await
     };

@@ -138,6 +138,7 @@ pub(super) async fn undelete(to: &ConnectArgs, args: UndeleteArgs, json: bool) -
     let volume = result.doing(&doing).map_err(|failure| hint.into_iter().fold(failure, Failure::hint))?;
 
     warn_of_lost_rules(&client, &volume).await.doing(format!("volume {name} is back; check its policies"))?;
+    super::governance::not_strict::warn_of_junction(&client, at.as_ref()).await;
 
     let junction = at.map(|at| at.to_string());
     let text = format!(

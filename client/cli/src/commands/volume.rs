@@ -154,6 +154,7 @@ async fn create(to: &ConnectArgs, name: &str, tenant: &str, options: Creation, j
     let maker = system::cred();
     let signed_in = client.federated_ids().map(|(uid, gid)| Cred { uid, gid, ..maker.clone() });
     chown_root(&volume, &signed_in.unwrap_or(maker)).await;
+    super::governance::not_strict::warn_of_junction(&client, at.as_ref()).await;
 
     let mut shown = VolumeJson::from(volume.info());
     shown.junction = at.as_ref().map(ClusterPath::to_string);

@@ -3,6 +3,7 @@
 
 pub mod access;
 pub mod audit;
+pub mod below;
 pub mod inbox;
 pub mod inheritance;
 pub mod junctions;

@@ -148,10 +148,16 @@ pub async fn delete(fs: &Fs, name: &str) -> Result<()> {
 pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
     let path = path::normalize(path)?;
     let dir = fs.locate(&path).await?;
+    let is_strict = fs.client().strict_policies().await?.iter().any(|strict| strict == name);
+
     // Afterwards the caller may not be allowed to look.
-    let warnings =
-        uncovered(fs, &path).await.unwrap_or_else(|error| vec![format!("hard links were not checked: {error}")]);
+    let warnings = uncovered(fs, &path, (!is_strict).then_some(name))
+        .await
+        .unwrap_or_else(|error| vec![format!("hard links were not checked: {error}")]);
     dir.volume.set_policy(dir.found.ino, name, true).await.at(&path)?;
+    if is_strict {
+        Box::pin(super::below::cover(fs, name, false)).await?;
+    }
     Ok(warnings)
 }
 
@@ -180,8 +186,8 @@ pub async fn detach(fs: &Fs, name: &str, path: &str) -> Result<()> {
     detached
 }
 
-/// The junctions below a directory, and its files that also have a name outside it.
-async fn uncovered(fs: &Fs, dir: &str) -> Result<Vec<String>> {
+/// The files of a directory that also have a name outside it and, for a policy that is `not_strict`, its junctions.
+async fn uncovered(fs: &Fs, dir: &str, not_strict: Option<&str>) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
     let mut outside = HashMap::new();
     let mut left = MAX_EXAMINED;
@@ -190,7 +196,11 @@ async fn uncovered(fs: &Fs, dir: &str) -> Result<Vec<String>> {
     while let Some(entry) = walk.try_next().await? {
         let path = entry.path().display().to_string();
         if entry.is_junction() {
-            warnings.push(format!("{path} is another volume: attach the policy there too"));
+            match not_strict {
+                Some(policy) if warnings.is_empty() => warnings.push(super::below::not_covered(&path, policy)),
+                Some(_) => warnings.push(format!("{path} is another volume: attach the policy there too")),
+                None => {}
+            }
         } else if entry.kind() == Kind::File
             && let Some(attr) = optional(entry.metadata().await)?.filter(|attr| attr.nlink > 1)
         {

@@ -3,6 +3,7 @@
 pub(super) mod access;
 pub(super) mod audit;
 pub(super) mod catalog;
+pub(super) mod not_strict;
 pub(super) mod policy;
 pub(super) mod tenant;
 

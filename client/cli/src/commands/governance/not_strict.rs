@@ -1,0 +1,47 @@
+//! Warnings about what only a strict policy would govern. They are advice, so a failed check fails no command.
+
+use std::time::Duration;
+
+use weft_client::Client;
+use weft_client::fs::Fs;
+use weft_client::governance::{Decision, Policy, Right};
+use weft_dataops::governance::below;
+
+use crate::path::ClusterPath;
+use crate::{output, system};
+
+/// A mount must start while the system group is unavailable.
+const MOUNT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// For a volume that has just been attached.
+pub(crate) async fn warn_of_junction(client: &Client, at: Option<&ClusterPath>) {
+    let Some(at) = at else { return };
+    let fs = Fs::new(client.clone(), system::cred());
+    if let Ok(Some(warning)) = Box::pin(below::warning(&fs, &at.to_string())).await {
+        output::note(format!("warning: {warning}"));
+    }
+}
+
+pub(crate) async fn warn_of_shared_mount(client: &Client) {
+    if let Ok(Some(policy)) = tokio::time::timeout(MOUNT_CHECK_TIMEOUT, Box::pin(shared_policy(client))).await {
+        output::note(format!(
+            "warning: every local user passes policy {policy} through this mount; after `weft policy set {policy} \
+             --strict` only the user who mounted would"
+        ));
+    }
+}
+
+/// A policy that admits the client's user, and is not strict.
+async fn shared_policy(client: &Client) -> Option<String> {
+    let known = client.governance().await.ok()?;
+    let user = known.caller.as_ref()?;
+    let strict = client.strict_policies().await.ok()?;
+
+    let admits = |policy: &Policy| {
+        // At time 0 every grant counts.
+        let decision = known.rules.decide(&policy.name, policy.tenant, user, Right::Read, 0);
+        !policy.audit_only && matches!(decision, Decision::Matches | Decision::Granted(_))
+    };
+    let found = known.rules.policies.iter().find(|policy| !strict.contains(&policy.name) && admits(policy))?;
+    Some(found.name.clone())
+}

@@ -1,0 +1,44 @@
+//! The volumes that are attached below a policy.
+
+use std::collections::BTreeSet;
+
+use weft_client::fs::Fs;
+
+use super::inheritance::governing;
+use super::junctions;
+use crate::error::Result;
+use crate::path;
+
+/// Attaches a policy to the root of each volume below it, nested ones too. Returns their paths, sorted, including those
+/// that had it already. The caller must govern the policy, and need not pass it.
+pub async fn cover(fs: &Fs, policy: &str, dry_run: bool) -> Result<Vec<String>> {
+    let mut asked = BTreeSet::new();
+    let mut covered = BTreeSet::new();
+    for volume in fs.client().volumes().await? {
+        if volume.is_live() && asked.insert(volume.group) {
+            let opened = fs.client().volume_by_id(volume.id).await?;
+            covered.extend(opened.cover_in_group(policy, dry_run).await?);
+        }
+    }
+
+    let mut paths: Vec<String> = Box::pin(junctions::prefixes(fs, covered)).await?.into_values().collect();
+    paths.sort();
+    Ok(paths)
+}
+
+/// A warning, if the volume at the junction `at` lacks a policy of the directory above.
+pub async fn warning(fs: &Fs, at: &str) -> Result<Option<String>> {
+    let at = path::normalize(at)?;
+    let (parent, _) = path::split(&at);
+    let above = governing(fs, if parent.is_empty() { "/" } else { parent }).await?.attached;
+    if above.is_empty() {
+        return Ok(None);
+    }
+
+    let own = governing(fs, &at).await?.attached;
+    Ok(above.iter().find(|policy| !own.contains(policy)).map(|policy| not_covered(&at, policy)))
+}
+
+pub(super) fn not_covered(at: &str, policy: &str) -> String {
+    format!("{at} is another volume: attach the policy there too, or run `weft policy set {policy} --strict`")
+}

@@ -1,0 +1,45 @@
+//! A strict policy reaches the volumes below it, and the other users of a shared mount.
+
+use weft_tests::Cluster;
+
+#[test]
+fn a_strict_policy_governs_the_volumes_below_it() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run("weft user add intern --uids '*' --out intern; weft mkdir /risk /open");
+    let intern = admin.clone().with("WEFT_CREDENTIAL", admin.directory.join("intern"));
+    admin.run("weft volume create early --at /risk/early; weft volume create nested --at /risk/early/nested");
+    admin.run("weft policy create risk --read r:admin --write r:admin --strict; weft policy attach risk /risk");
+    admin.run("weft volume create late --at /risk/late; weft volume create moved --at /open/moved");
+
+    admin.fails("weft mv /open /risk/open", "contains a volume");
+    admin.run("weft policy attach risk /open; weft mv /open /risk/open");
+
+    for volume in ["nested", "late", "moved"] {
+        admin.run(&format!("weft snapshot create {volume}@s; weft volume clone {volume}@s {volume}2"));
+        admin.run(&format!("weft ls /{volume}2"));
+        intern.fails(&format!("weft ls /{volume}2"), "denied");
+    }
+}
+
+#[test]
+#[ignore = "system tier: needs a mount"]
+fn only_the_user_who_mounted_passes_a_strict_policy() {
+    let mut cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run("weft user add hub --uids '*' --squash root --out hub; weft mkdir -m 777 /risk /open");
+    admin.run("weft policy create risk --read u:hub --write u:hub --strict; weft policy attach risk /risk");
+    let mount = cluster.mount_as(Some(&admin.directory.join("hub")));
+    let shell = admin.clone().with("M", &mount.path);
+    shell.run("umask 022; echo a >$M/risk/f; echo a >$M/open/f; weft snapshot create root@s");
+
+    // The cluster takes both root and the local user 65534 for nobody.
+    for uid in [4242, 65534] {
+        let guest = format!("setpriv --reuid {uid} --regid {uid} --clear-groups");
+        assert_eq!(shell.run(&format!("cd $M; {guest} cat open/f")), "a");
+        for command in ["cat risk/f", "ls risk", "stat risk/f", "stat .snapshot/s/risk/f"] {
+            shell.run(&format!("cd $M; for _ in 1 2 3 4; do {command}; done"));
+            shell.fails(&format!("cd $M; {guest} {command}"), "Permission denied");
+        }
+    }
+}
