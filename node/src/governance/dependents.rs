@@ -74,7 +74,15 @@ impl Request<'_> {
 
     /// The hints in the index, and those for the releases at the sites of mirrors.
     pub(super) async fn dependents(&self, group: &Group, cred: &Cred, dir: Ino) -> Result<Vec<String>, Refusal> {
-        let of = self.readable(group, cred, dir).await?;
+        let of = match self.readable(group, cred, dir).await {
+            // Retiring is decided at the version's path, where the links name its dependents too.
+            Err(Refusal::Denied) => {
+                let links = group.read_local(|view| guard::dependents_of(view, self.volume, dir))?;
+                let Ok((links, _)) = links else { return Err(Refusal::Denied) };
+                (self.readable(group, cred, links).await?.0, dir)
+            }
+            of => of?,
+        };
         let GovernAnswer::Dependents(mut hints) = self.enforcer.reporter.ask(GovernAsk::Dependents(of)).await? else {
             return Err(malformed("the system group sent no list of dependents"));
         };

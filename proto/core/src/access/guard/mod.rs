@@ -18,6 +18,7 @@ mod paths;
 mod place;
 mod requests;
 mod scope;
+mod staging;
 
 use std::cell::OnceCell;
 use std::sync::Arc;

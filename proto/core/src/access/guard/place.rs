@@ -80,7 +80,7 @@ impl Place {
 }
 
 impl Judge<'_> {
-    fn index(&self) -> Result<&Index, Fail> {
+    pub(super) fn index(&self) -> Result<&Index, Fail> {
         if let Some(known) = self.index.get() {
             return Ok(known);
         }
@@ -128,6 +128,7 @@ impl Judge<'_> {
         let chain = ancestry(&layers, volume, ino)?;
         let target = Target { epoch, ino, name: None };
         let mut restrictions = self.restrictions_of(&chain)?;
+        restrictions.extend(self.of_version_file(&layers, volume, &chain)?);
         if chain.last().is_none_or(|(top, _)| *top != Ino::ROOT) {
             // Its directory is gone, and could have been under any of them.
             let policies = self.all_policies()?;

@@ -44,11 +44,12 @@ impl<'a> Judge<'a> {
             let place = self.place(epoch, *dir)?;
             let now = seen(self.view, self.volume, None)?;
             let is_on_the_way = !place.ways.is_empty() || self.place(None, *dir).is_ok_and(|now| !now.ways.is_empty());
+            let may_differ = is_on_the_way || self.has_version_files(&place)?;
             for (attr, extents) in all {
                 let has_moved = epoch.is_some()
                     && records::inode_if(&now, self.volume, attr.ino)?.is_some_and(|file| file.parent != *dir);
                 // A hard link from before the guard is governed by another directory.
-                if !(is_on_the_way || has_moved || attr.parent != *dir)
+                if !(may_differ || has_moved || attr.parent != *dir)
                     || self.place(epoch, attr.ino)?.deciding(Read).is_subset(&place.deciding(Read))
                 {
                     files.push((attr, extents));
@@ -253,7 +254,7 @@ impl<'a> Judge<'a> {
     /// A lease's holder serves reads and writes itself. Without the lease, each of them is decided and audited.
     fn write_lease(&mut self, dir: Ino) -> Result<(), Fail> {
         let dir = self.place(None, dir)?;
-        if !dir.ways.is_empty() {
+        if !dir.ways.is_empty() || self.has_version_files(&dir)? {
             return Err(Refusal::Unsupported { what: "a lease on the way to a path with a policy".into() }.into());
         }
 
@@ -355,6 +356,8 @@ impl<'a> Judge<'a> {
             }
         } else if parent != new_parent && records::named_inode(&view, self.volume, ino)?.nlink > 1 {
             return Err(Refusal::CrossVolume.into());
+        } else if self.has_version_files(&from)? {
+            from.restrictions = self.place(None, ino)?.restrictions;
         }
 
         // A directory takes the policy of its path along. A file cannot.
