@@ -391,10 +391,19 @@ impl Job<'_> {
         Ok(made.ino)
     }
 
-    /// Attaches the policies that govern a directory of the snapshot, unless they govern its copy already.
+    /// Gives the copy of a directory of the snapshot the policies that it lacks: attached or inherited, as they were.
     async fn keep_policies(&self, source: &Attr, copy: Ino) -> crate::Result<()> {
         for policy in self.lost_policies(source.ino, copy).await? {
-            if let Err(error) = self.now.set_policy(copy, &policy, true).await {
+            let then = self.then.governing(&self.fs.cred, &[source.ino]).await?.pop().flatten().unwrap_or_default();
+            let mut inherited = then.inherited;
+            inherited.retain(|each| each.policy == policy && !each.is_lifted);
+
+            let kept = if inherited.is_empty() || then.attached.contains(&policy) {
+                self.now.set_policy(copy, &policy, true).await
+            } else {
+                self.now.inherit(&self.fs.cred, copy, inherited).await
+            };
+            if let Err(error) = kept {
                 let why = format!("it would leave policy {policy}, which cannot be attached there: {error}");
                 return Err(Refusal::Invalid { why }.into());
             }
