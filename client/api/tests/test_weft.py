@@ -217,17 +217,29 @@ def test_a_policy_hides_runs_from_searches(ours, ada, client):
         client.create_model_version(client.create_registered_model(unique()).name, f"runs:/{hidden}/note.txt")
 
 
-def test_a_governed_run_is_not_copied_into_an_open_version(client, experiment, name, run, source):
+def test_a_governed_run_is_not_copied_into_an_open_version(ada, client, experiment, name, run, source):
     hidden = client.create_run(experiment).info.run_id
     client.log_param(hidden, "p", "secret")
     weft("policy", "create", policy := unique(), "--read", "u:admin", "--write", "u:admin")
     weft("policy", "attach", policy, f"/experiments/{experiment}/runs/{hidden}")
 
-    with refused("INVALID_STATE"):
-        client.create_model_version(name, source, run_id=hidden)
-    weft("policy", "attach", policy, f"/models/{name}")
     client.create_model_version(name, source, run_id=hidden)
     assert show(f"{name}@1")["params"] == {"p": "secret"}
+    with refused(DENIED):
+        ada.use().get_model_version(name, "1")
+
+
+def test_a_late_input_closes_a_run_and_its_versions(ada, client, name, run, source):
+    weft("mkdir", data := f"/{unique()}")
+    weft("policy", "create", policy := unique(), "--read", "u:admin", "--write", "u:admin", "--strict")
+    weft("policy", "attach", policy, data)
+    client.create_model_version(name, source, run_id=run)
+    client.log_inputs(run, [DatasetInput(Dataset("rows", "d1", "s3", json.dumps({"uri": f"s3:/{data}/*.csv"})))])
+
+    assert versions(client, name) == ["1"]
+    assert versions(ada.use(), name) == []
+    with refused(DENIED):
+        ada.use().get_run(run)
 
 
 def test_a_key_is_needed(ours):

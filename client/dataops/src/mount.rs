@@ -1,7 +1,8 @@
 //! From a path on a mount to the same file's path in the cluster.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use weft_client::fs::Fs;
 use weft_client::mount::{IDENTITY_XATTR, identity};
@@ -28,8 +29,7 @@ pub(crate) async fn cluster_path(fs: &Fs, local: &Path) -> Result<Option<String>
     let Some(mounted) = blocking(move || ask_mount(&given)).await? else { return Ok(None) };
     let unusable = |why: &str| Error::Invalid(format!("{} is on a mount of {why}", local.display()));
 
-    let ids: Vec<u64> = mounted.top.split(' ').map_while(|id| id.parse().ok()).collect();
-    let &[site, volume, top] = &ids[..] else { return Ok(None) };
+    let Some([site, volume, top]) = numbers(&mounted.top) else { return Ok(None) };
     if site != u64::from(fs.client().cluster_map().site.0) {
         return Err(unusable("another cluster"));
     }
@@ -44,6 +44,50 @@ pub(crate) async fn cluster_path(fs: &Fs, local: &Path) -> Result<Option<String>
         }
     }
     Err(unusable(&format!("volume {}, but was not found in the cluster: give its path there", volume.info().name)))
+}
+
+/// The inodes of those of the files that are on a mount of this cluster. The servers may not know a new one yet, so
+/// the directories above it in its volume are included.
+pub(crate) async fn inodes(fs: &Fs, files: Vec<PathBuf>) -> Result<Vec<(Volume, Ino)>> {
+    let mut found = Vec::new();
+    for (local, identity) in blocking(move || identities(&files)).await? {
+        let Some([site, volume, ino]) = numbers(&identity) else { continue };
+        if site != u64::from(fs.client().cluster_map().site.0) {
+            continue;
+        }
+
+        if is_live(&identity) {
+            found.push((fs.client().volume_by_id(VolumeId(volume)).await?, Ino(ino)));
+        } else if let Some(path) = cluster_path(fs, &local).await? {
+            found.push((fs.locate(&path).await?.volume, Ino(ino)));
+        }
+    }
+    Ok(found)
+}
+
+fn identities(files: &[PathBuf]) -> Result<BTreeMap<PathBuf, String>> {
+    let mut found = BTreeMap::new();
+    for file in files {
+        let file = file.canonicalize().at(file)?;
+        for path in file.ancestors() {
+            let Some(identity) = identity_of(path) else { break };
+            let is_last = !is_live(&identity) || numbers(&identity).is_none_or(|[.., ino]| Ino(ino) == Ino::ROOT);
+            if found.insert(path.to_path_buf(), identity).is_some() || is_last {
+                break;
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// The site, the volume and the inode.
+fn numbers(identity: &str) -> Option<[u64; 3]> {
+    let all: Vec<u64> = identity.split(' ').map_while(|id| id.parse().ok()).collect();
+    all.try_into().ok()
+}
+
+fn is_live(identity: &str) -> bool {
+    identity.ends_with(" live")
 }
 
 fn ask_mount(local: &Path) -> Result<Option<Mounted>> {

@@ -8,6 +8,7 @@ use tokio::process::Command;
 
 use crate::env::{Environment, run, run_with_input};
 use crate::error::{At, Error, Result, optional};
+use crate::governance::origins::Origins;
 use crate::path::{join, split};
 use crate::release::{Kind, PublishOptions, Published, Ref, Releases, Source};
 
@@ -29,6 +30,9 @@ pub async fn execute(reports: &Releases, notebook: &Source, path: &str, options:
     let parsed = read_notebook(&input)?;
     let parameters = parameters(&parsed, &options.params).map_err(|why| invalid(&input, &why))?;
 
+    let mut origins = Origins::default();
+    Box::pin(reports.add_source(&mut origins, notebook, &[String::new()])).await?;
+
     let mut options = options.clone();
     let mut environment = Environment::default();
     if let Some(reference) = &mut options.env {
@@ -49,10 +53,11 @@ pub async fn execute(reports: &Releases, notebook: &Source, path: &str, options:
     if let Source::Cluster(file) = notebook
         && !missing.is_empty()
     {
-        copy_images(reports, split(file).0, &missing, work.path()).await?;
+        copy_images(reports, split(file).0, &missing, work.path(), &mut origins).await?;
         missing = job.render().await?;
     }
 
+    let reports = reports.clone().deriving_from(origins);
     let mut published = reports.publish(&Source::Local(out), path, &options).await?;
     published.warnings.extend(missing.iter().map(|image| format!("the page lacks {image}, which was not found")));
     Ok(published)
@@ -172,12 +177,21 @@ fn linked_images(html: &str) -> BTreeSet<String> {
 }
 
 /// Copies the images that lie below the notebook's directory in the cluster.
-async fn copy_images(reports: &Releases, dir: &str, images: &BTreeSet<String>, to: &Path) -> Result<()> {
+async fn copy_images(
+    reports: &Releases,
+    dir: &str,
+    images: &BTreeSet<String>,
+    to: &Path,
+    origins: &mut Origins,
+) -> Result<()> {
     let is_below = |image: &&String| {
         Path::new(image).components().all(|it| matches!(it, Component::Normal(_) | Component::CurDir))
     };
     for image in images.iter().filter(is_below) {
-        let Some(bytes) = optional(reports.fs().read(join(dir, image)).await)? else { continue };
+        let path = join(dir, image);
+        let Some(bytes) = optional(reports.fs().read(&path).await)? else { continue };
+        origins.add_path(reports.fs(), &path, &path).await?;
+
         let copy = to.join(image);
         std::fs::create_dir_all(copy.parent().unwrap_or(to)).and_then(|()| std::fs::write(&copy, bytes)).at(&copy)?;
     }

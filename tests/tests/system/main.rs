@@ -20,6 +20,7 @@ mod garbage;
 mod governance;
 mod grpc;
 mod guide;
+mod inheritance;
 mod interrupted;
 mod kills;
 mod leaders;

@@ -45,6 +45,14 @@ impl<'a> Repo<'a> {
         tree.ok_or_else(|| Cause::NoRevision.with(format!("{} has no alias, version or commit {revision}", self.path)))
     }
 
+    /// `None` if there is no such version, or it is closed to this user.
+    async fn readable_tree(&self, revision: &str) -> Result<Option<Tree>> {
+        match self.tree(revision).await {
+            Err(error) if matches!(error.cause, Cause::Gated | Cause::NoRevision) => Ok(None),
+            tree => tree.map(Some),
+        }
+    }
+
     async fn versions(&self) -> Result<Vec<Release>> {
         let root = SearchRoot::find(&self.caller.fs, &self.path).await.map_err(no_repository)?;
         let versions = self.releases.versions(&self.path).await.map_err(no_repository)?;

@@ -162,7 +162,7 @@ fn missing(repo: &Repo<'_>, path: &str) -> Error {
 }
 
 pub(super) async fn refs(repo: &Repo<'_>) -> Result {
-    let main = repo.tree("main").await?.commit_id;
+    let main = repo.readable_tree("main").await?;
 
     let mut tags = Vec::new();
     for release in repo.versions().await? {
@@ -171,7 +171,8 @@ pub(super) async fn refs(repo: &Repo<'_>) -> Result {
         tags.extend(release.aliases.iter().filter(|alias| *alias != "latest").map(tag));
     }
 
-    let branches = [json!({ "name": "main", "ref": "refs/heads/main", "targetCommit": main })];
+    let branch = |tree: Tree| json!({ "name": "main", "ref": "refs/heads/main", "targetCommit": tree.commit_id });
+    let branches = Vec::from_iter(main.map(branch));
     ok(&json!({ "branches": branches, "tags": tags, "converts": [], "pullRequests": [] }))
 }
 

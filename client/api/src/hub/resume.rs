@@ -34,9 +34,10 @@ pub(super) async fn check(repo: &Repo<'_>, call: &mut Call, tree: &Tree, path: &
         return Ok(());
     }
 
-    let newest = repo.tree("main").await?.version().max(tree.version());
+    let newest = repo.releases.summary(&repo.path).await?.and_then(|mut all| all.versions.pop());
+    let newest = newest.unwrap_or(0).max(tree.version());
     for version in (1..=newest).rev() {
-        let may_differ = match repo.releases.tree(&repo.path, &version.to_string(), &repo.server.cache).await? {
+        let may_differ = match repo.readable_tree(&version.to_string()).await? {
             Some(other) => follow(repo, &other, path).await?.is_some_and(|entry| entry.content != *content),
             None => true,
         };

@@ -55,6 +55,11 @@ pub(crate) async fn show(
     let protections = releases.protections(&path).await?;
     all.reverse();
 
+    let (versions, aliases) = releases.summary(&path).await?.map(|it| (it.versions, it.aliases)).unwrap_or_default();
+    let closed = html! {
+        @if versions.len() > all.len() { p.muted { "Versions that you may not read: " (versions.len() - all.len()) } }
+    };
+
     let tracking = app.tracking(fs.clone());
     let is_model = match all.first() {
         Some(newest) => newest.info.kind == Kind::Model,
@@ -69,7 +74,11 @@ pub(crate) async fn show(
 
     let Some(shown) = all.iter().find(|release| selection.v.is_none_or(|version| version == release.info.version))
     else {
-        if let Some(version) = selection.v {
+        if let Some(version) = selection.v.or(versions.last().copied()) {
+            if versions.contains(&version) {
+                // This gives the denial.
+                releases.show(&Reference { path: path.clone(), at: Ref::Version(version) }).await?;
+            }
             return Err(Error::not_found(format!("{path} has no version {version}")));
         }
         let command = if is_model { "weft model publish DIR PATH" } else { "weft dataset publish DIR PATH" };
@@ -78,8 +87,7 @@ pub(crate) async fn show(
 
     let kind = shown.info.kind;
     let shown_details = all_details.iter().find(|each| each.release.info.version == shown.info.version);
-    let aliases: BTreeMap<_, _> =
-        all.iter().flat_map(|each| each.aliases.iter().map(|alias| (alias.as_str(), each.info.version))).collect();
+    let aliases: BTreeMap<_, _> = aliases.iter().map(|(alias, version)| (alias.as_str(), *version)).collect();
     let alias = filled(selection.alias.trim_start_matches('@')).unwrap_or_else(|| "champion".into());
     let metrics: Vec<_> = BTreeSet::from_iter(all.iter().flat_map(|each| each.info.metrics.keys()))
         .into_iter()
@@ -128,7 +136,7 @@ pub(crate) async fn show(
             }
         }
         @if shown.info.kind == Kind::Report { (report(&releases, shown).await?) }
-        h2 { "Versions" }
+        h2 { "Versions" } (closed)
         div.aliases {
             @for (name, version) in aliases.iter().filter(|(name, _)| **name != LATEST) {
                 div.card.alias {

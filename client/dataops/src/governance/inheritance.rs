@@ -42,6 +42,16 @@ impl InputPolicies {
         self.strict.append(&mut self.other);
     }
 
+    /// As [`InputPolicies::pass_on_all`], but for those that are `present` at the target.
+    pub(crate) fn pass_on_except(&mut self, present: &[String]) {
+        self.other.retain(|policy, _| !present.contains(policy));
+        self.pass_on_all();
+    }
+
+    pub(crate) fn passes_on(&self, policy: &str) -> bool {
+        self.strict.contains_key(policy)
+    }
+
     /// What a derived directory inherits.
     pub fn inherited(&self) -> Vec<Inherited> {
         self.strict.iter().map(|(policy, input)| Inherited::new(policy, input)).collect()

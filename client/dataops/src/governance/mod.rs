@@ -7,6 +7,7 @@ pub mod below;
 pub mod inbox;
 pub mod inheritance;
 pub mod junctions;
+pub(crate) mod origins;
 pub mod policies;
 pub mod proposals;
 pub mod requests;

@@ -6,12 +6,15 @@ use futures::TryStreamExt;
 use serde::Serialize;
 use weft_client::fs::{Fs, WalkOptions};
 use weft_client::governance::{Change, Governance, Policy, PolicyUpdate, Right};
+use weft_client::inheritance::Inherited;
 use weft_client::{Ino, Kind, Refusal, VolumeId};
 
+use super::inheritance::InputPolicies;
 use super::{governance, inspect, inspect_all, now_s};
 use crate::error::{At, Error, Result, optional};
 use crate::locate::{Outage, Route, find_paths};
 use crate::path;
+use crate::tracking::inheritance::{cover, logged_models_at};
 
 /// The entries that attaching examines for hard links.
 const MAX_EXAMINED: usize = 100_000;
@@ -154,11 +157,30 @@ pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
     let warnings = uncovered(fs, &path, (!is_strict).then_some(name))
         .await
         .unwrap_or_else(|error| vec![format!("hard links were not checked: {error}")]);
+    let models = logged_models_at(fs, &path).await;
     dir.volume.set_policy(dir.found.ino, name, true).await.at(&path)?;
     if is_strict {
         Box::pin(super::below::cover(fs, name, false)).await?;
     }
-    Ok(warnings)
+    let of_models = cover_models(fs, name, &path, models).await;
+    Ok([warnings, of_models].concat())
+}
+
+/// Extends the policy of a run to the logged models that it had `before`, or has now. Returns warnings.
+async fn cover_models(fs: &Fs, name: &str, run: &str, before: Result<BTreeSet<String>>) -> Vec<String> {
+    let mut models = match before {
+        Ok(models) => models,
+        Err(error) => return vec![format!("the logged models of {run} are unknown, and are not covered: {error}")],
+    };
+    models.extend(logged_models_at(fs, run).await.unwrap_or_default());
+
+    let mut warnings = Vec::new();
+    for model in models {
+        if let Err(error) = cover(fs, &model, vec![Inherited::new(name, run)]).await {
+            warnings.push(format!("the logged model {model} is not covered ({error}): attach the policy there too"));
+        }
+    }
+    warnings
 }
 
 /// Detaches a policy from a path, and from the directory that is there. The volume stays guarded.
@@ -246,8 +268,14 @@ fn compare(now: &Governance, name: &str, update: &PolicyUpdate, time: i64) -> Re
     Ok(DryRun { read: difference(Right::Read), write: difference(Right::Write) })
 }
 
-/// Refuses to copy the data of `origins` to `target`, which need not exist, unless their policies apply there too.
-pub(crate) async fn check_copy(fs: &Fs, origins: &[(VolumeId, Ino)], target: &str) -> Result<()> {
+/// Refuses to copy the data of `origins` to `target`, which need not exist, unless their policies apply there too, or
+/// the copy inherits them.
+pub(crate) async fn check_copy(
+    fs: &Fs,
+    origins: &[(VolumeId, Ino)],
+    inputs: &InputPolicies,
+    target: &str,
+) -> Result<()> {
     let mut needed = BTreeSet::new();
     for id in origins.iter().map(|(volume, _)| *volume).collect::<BTreeSet<_>>() {
         let volume = fs.client().volume_by_id(id).await?;
@@ -266,11 +294,14 @@ pub(crate) async fn check_copy(fs: &Fs, origins: &[(VolumeId, Ino)], target: &st
 
     let rules = governance(fs).await?.rules;
     let present = nearest(fs, target, false).await?;
+    let strict = fs.client().strict_policies().await?;
+    needed.retain(|name| !inputs.passes_on(name) && !strict.contains(name));
     needed.retain(|name| !present.contains(name) && rules.policy(name).is_none_or(|policy| !policy.audit_only));
     match needed.first() {
         None => Ok(()),
         Some(name) => Err(Error::Conflict(format!(
-            "the source is under policy {name}, and {target} is not: publish below a directory that has that policy"
+            "the source is under policy {name}, and {target} is not: publish below a directory that has that policy, \
+             or have it inherited with `weft policy set {name} --strict`"
         ))),
     }
 }

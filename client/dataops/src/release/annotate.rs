@@ -13,6 +13,7 @@ use weft_core::limits::MAX_INLINE;
 use super::draft::add_new;
 use super::erase::permitted;
 use super::ledger::{CONCURRENCY, Ledger, lost_race, user_name};
+use super::list::readable;
 use super::reference::parse_version;
 use super::{Info, Provenance, Reference, Release, Releases, manifest};
 use crate::catalog::Catalog;
@@ -125,7 +126,7 @@ impl Releases {
         let reads = stream::iter(names.versions.clone()).map(|each| ledger.details(each, names.aliases_of(each)));
         reads
             .buffered(CONCURRENCY)
-            .filter_map(|read| std::future::ready(optional(read).transpose()))
+            .filter_map(|read| std::future::ready(readable(read).transpose()))
             .try_collect()
             .await
     }
@@ -146,6 +147,8 @@ impl Releases {
 
         let ledger = self.ledger(&reference.path).await?;
         let version = ledger.resolve(&reference.at).await?;
+        // Nothing is added to a version that is closed to this user.
+        ledger.digest(version).await?;
         annotation.author = user_name(&self.fs).await?;
 
         loop {

@@ -2,7 +2,7 @@
 //!
 //! Commits to one path take turns. One that is overtaken by an ordinary publication starts again from that version.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,11 +12,13 @@ use tokio::time::Instant;
 use weft_client::{Flags, SetAttr};
 
 use super::content::sha256;
+use super::erase::permitted;
 use super::history::note;
 use super::identity::Identities;
 use super::ledger::{Ledger, lost_race, user_name};
 use super::publish::Filled;
 use super::read_back::{self, Claim, unproven};
+use super::reference::parse_version;
 use super::staging::Staged;
 use super::upload::{Blob, Previous, Upload};
 use super::{Content, Entry, Info, Manifest, PublishOptions, Ref, Releases, Source, manifest, tree};
@@ -24,6 +26,7 @@ use crate::RevisionCache;
 use crate::catalog::Catalog;
 use crate::dir::Dir;
 use crate::error::{At, Error, Result, optional};
+use crate::governance::origins::Origins;
 use crate::path::{self, join, split};
 use crate::task::detached;
 
@@ -254,7 +257,12 @@ impl Releases {
         let is_private = ledger.volume.getattr(self.fs.cred(), ledger.ino).await.at(&ledger.path)?.mode & 0o077 == 0;
         let is_listed = !is_private && (base.version() == 0 || ledger.is_listed(base.version()).await? != Some(false));
 
-        let staged = Staged::begin(ledger, manifest::encode(&info, &provenance, &[])).await?;
+        let mut origins = Origins::default();
+        for (version, dir) in carried_over(&ledger.path, &blobs) {
+            origins.add_path(&self.fs, dir, &format!("{}@{version}", ledger.path)).await?;
+        }
+
+        let staged = Staged::begin(ledger, manifest::encode(&info, &provenance, &[]), &origins).await?;
         let fill = async {
             let mut warnings = ledger.empty_trash().await?;
             let root = &Source::Cluster(base.directory.clone());
@@ -354,7 +362,10 @@ impl Blobs {
             while !blobs.by_hash.contains_key(hash) {
                 let missing = || Error::Invalid(format!("the content of {path} was not uploaded, or has expired"));
                 let version = older.pop_last().ok_or_else(missing)?;
-                optional(ledger.as_commit(version, cache).await)?.iter().for_each(|tree| blobs.add(tree));
+                permitted(optional(ledger.as_commit(version, cache).await))?
+                    .flatten()
+                    .iter()
+                    .for_each(|tree| blobs.add(tree));
             }
         }
         Ok(blobs)
@@ -365,6 +376,16 @@ impl Blobs {
             self.by_hash.entry(hash.clone()).or_insert_with(|| (join(&tree.directory, &entry.path), entry.size()));
         }
     }
+}
+
+/// The directories of earlier versions from which a commit takes files, each with its version. Pure.
+fn carried_over<'a>(ledger: &str, blobs: &'a HashMap<String, Blob>) -> BTreeSet<(u64, &'a str)> {
+    let of_version = |blob: &'a Blob| {
+        let Blob::Stored(path) = blob else { return None };
+        let version = path::components(path.strip_prefix(ledger)?).next()?;
+        Some((parse_version(version.as_bytes())?, split(path).0))
+    };
+    blobs.values().filter_map(of_version).collect()
 }
 
 /// The files of `base` at whose paths a commit puts bytes that it has brought. Pure.
@@ -503,6 +524,13 @@ mod tests {
         blobs.uploads.push("upload".into());
         let paths: Vec<String> = replaced(&base, &commit, &blobs).into_iter().map(|claim| claim.path).collect();
         assert_eq!(paths, ["/m/1/a"]);
+    }
+
+    #[test]
+    fn a_commit_inherits_only_from_the_versions_whose_files_it_takes() {
+        let paths = ["/m/1/a", "/m/1/b", "/m/3/d/c", "/m/.staging/upload-00"];
+        let blobs = HashMap::from(paths.map(|path| (path.to_string(), Blob::Stored(path.into()))));
+        assert_eq!(carried_over("/m", &blobs), BTreeSet::from([(1, "/m/1"), (3, "/m/3/d")]));
     }
 
     #[test]

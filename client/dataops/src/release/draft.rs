@@ -15,6 +15,7 @@ use super::reference::parse_version;
 use super::{Content, Details, Info, Input, Kind, Provenance, PublishOptions, Publisher, Ref, Reference, ReleaseId};
 use super::{Release, Releases, Source, alias, inputs, manifest, tree, whereabouts};
 use crate::error::{At, Error, Result, optional, visible};
+use crate::governance::origins::Origins;
 use crate::governance::policies;
 use crate::{env, mount, path, random};
 
@@ -52,13 +53,14 @@ pub(super) struct Draft {
     pub(super) info: Info,
     pub(super) provenance: Provenance,
     pub(super) listing: Listing,
+    pub(super) origins: Origins,
     pub(super) warnings: Vec<String>,
 }
 
 impl Releases {
     /// Makes the checks of [`Releases::publish`], and changes nothing.
     pub async fn plan_publish(&self, source: &Source, path: &str, options: &PublishOptions) -> Result<PublishPlan> {
-        let Draft { path, info, provenance, listing, warnings } = self.draft(source, path, options).await?;
+        let Draft { path, info, provenance, listing, warnings, .. } = self.draft(source, path, options).await?;
         optional(self.ledger(&path).await)?;
         self.check_writable(&path).await?;
 
@@ -84,7 +86,9 @@ impl Releases {
             let path = self.check_target(path).await?;
             let (info, provenance) = self.describe(options).await?;
             let listing = self.list_source(source).await?;
-            let mut draft = Draft { path, info, provenance, listing, warnings: Vec::new() };
+            // Before a copy takes over the inputs of its origin, from which their policies may have been lifted.
+            let origins = Box::pin(self.origins_of_inputs(&info, &provenance)).await?;
+            let mut draft = Draft { path, info, provenance, listing, origins, warnings: Vec::new() };
 
             let origin = self.origin(&draft.listing).await?;
             if let Some(origin) = &origin {
@@ -100,7 +104,10 @@ impl Releases {
 
             draft.provenance.identities = Identities::of(&self.fs, &draft.info).await?;
             check_size(&draft.info, &draft.provenance)?;
-            policies::check_copy(&self.fs, &draft.listing.origins, &draft.path).await?;
+
+            Box::pin(self.add_source(&mut draft.origins, &draft.listing.root, &draft.listing.origin_paths)).await?;
+            policies::check_copy(&self.fs, &draft.listing.origins, &draft.origins.policies, &draft.path).await?;
+            draft.warnings.extend(draft.origins.warning(&self.fs, &draft.path).await?);
 
             draft
                 .warnings

@@ -6,6 +6,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use weft_client::{Attr, Flags, Kind, Refusal, VolumeId};
 
+use super::erase::permitted;
 use super::ledger::CONCURRENCY;
 use super::{Ledger, Release, Releases};
 use crate::error::{At, Error, Result, optional};
@@ -26,7 +27,7 @@ pub struct Summary {
 }
 
 impl Releases {
-    /// The versions of a path that are not retired, oldest first.
+    /// The versions of a path that are not retired and that this user may read, oldest first.
     pub async fn versions(&self, path: &str) -> Result<Vec<Release>> {
         let ledger = self.ledger(path).await?;
         let names = ledger.names().await?;
@@ -34,7 +35,7 @@ impl Releases {
             stream::iter(names.versions.clone()).map(|version| ledger.read_release(version, names.aliases_of(version)));
         reads
             .buffered(CONCURRENCY)
-            .filter_map(|read| std::future::ready(optional(read).transpose()))
+            .filter_map(|read| std::future::ready(readable(read).transpose()))
             .try_collect()
             .await
     }
@@ -100,7 +101,8 @@ impl Releases {
         Ok(found)
     }
 
-    async fn summary(&self, path: &str) -> Result<Option<Summary>> {
+    /// The versions and aliases of a path, also those that are closed to this user. `None` if it holds another kind.
+    pub async fn summary(&self, path: &str) -> Result<Option<Summary>> {
         let ledger = Ledger::open(&self.fs, path).await?;
         if ledger.kind != self.kind {
             return Ok(None);
@@ -108,6 +110,11 @@ impl Releases {
         let names = ledger.names().await?;
         Ok(Some(Summary { path: ledger.path, versions: names.versions.into_iter().collect(), aliases: names.aliases }))
     }
+}
+
+/// `None` for a version that is closed to this user, or has just been retired.
+pub(super) fn readable<T>(read: Result<T>) -> Result<Option<T>> {
+    Ok(permitted(optional(read))?.flatten())
 }
 
 /// `None` if this user may not see the object, or it has gone.

@@ -40,6 +40,8 @@ pub(crate) struct Listing {
     pub(crate) entries: Vec<Entry>,
     /// In the cluster, the inodes whose policies govern the entries.
     pub(super) origins: Vec<(VolumeId, Ino)>,
+    /// Their paths, also for a local source.
+    pub(super) origin_paths: Vec<String>,
     pub(super) warnings: Vec<String>,
     /// One for each entry.
     stats: Vec<Stat>,
@@ -67,21 +69,28 @@ impl Listing {
 
     fn below(fs: &Fs, root: Source, scope: Scope) -> BoxFuture<'_, Result<Listing>> {
         Box::pin(async move {
-            let mut walk = Walk { fs, root: &root, found: Vec::new(), origins: Vec::new(), warnings: Vec::new() };
+            let mut walk = Walk {
+                fs,
+                root: &root,
+                found: Vec::new(),
+                origins: Vec::new(),
+                origin_paths: Vec::new(),
+                warnings: Vec::new(),
+            };
             match &scope {
                 Scope::Everything => walk.add_tree(None).await?,
                 Scope::Tree(packaging) => walk.add_tree(Some(packaging)).await?,
                 Scope::Files(files) => walk.add_files(files).await?,
             }
 
-            let Walk { mut found, origins, mut warnings, .. } = walk;
+            let Walk { mut found, origins, origin_paths, mut warnings, .. } = walk;
             found.retain(|(entry, _)| entry.path != MANIFEST);
             found.sort_by(|a, b| a.0.path.cmp(&b.0.path));
             found.dedup_by(|a, b| a.0.path == b.0.path);
             warnings.extend(private(&found));
 
             let (entries, stats) = found.into_iter().unzip();
-            Ok(Listing { root, scope, entries, origins, warnings, stats })
+            Ok(Listing { root, scope, entries, origins, origin_paths, warnings, stats })
         })
     }
 
@@ -141,6 +150,7 @@ struct Walk<'a> {
     root: &'a Source,
     found: Vec<(Entry, Stat)>,
     origins: Vec<(VolumeId, Ino)>,
+    origin_paths: Vec<String>,
     warnings: Vec<String>,
 }
 
@@ -150,7 +160,7 @@ impl Walk<'_> {
             let dirs = file.match_indices('/').map(|(end, _)| &file[..end]);
             for path in dirs.chain([file.as_str()]) {
                 let stat = self.root.stat(self.fs, path).await?;
-                self.note_origin(&stat);
+                self.note_origin(path, &stat);
                 self.add(path.into(), stat).await?;
             }
         }
@@ -170,7 +180,7 @@ impl Walk<'_> {
                 return Err(self.invalid(&dir, "leads to a directory above it: leave it out with --exclude"));
             }
             above.push(stat.id);
-            self.note_origin(&stat);
+            self.note_origin(&dir, &stat);
 
             let entries = self.root.read_dir(self.fs, &dir, MAX_ENTRIES + 2).await?;
             self.check_count(entries.len())?;
@@ -208,7 +218,7 @@ impl Walk<'_> {
     async fn follow(&mut self, link: &str) -> Result<Stat> {
         let dangling = "is a symlink to nothing: remove it, or leave it out with --exclude";
         let target = self.root.find(self.fs, link).await?.ok_or_else(|| self.invalid(link, dangling))?;
-        self.note_origin(&target);
+        self.note_origin(link, &target);
         Ok(target)
     }
 
@@ -240,7 +250,8 @@ impl Walk<'_> {
         Ok(())
     }
 
-    fn note_origin(&mut self, stat: &Stat) {
+    fn note_origin(&mut self, path: &str, stat: &Stat) {
+        self.origin_paths.push(path.into());
         if matches!(self.root, Source::Cluster(_)) {
             self.origins.push((VolumeId(stat.id.0), Ino(stat.id.1)));
         }

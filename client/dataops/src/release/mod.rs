@@ -19,6 +19,7 @@ mod list;
 pub(crate) mod listing;
 mod local;
 mod manifest;
+mod origins;
 mod partial;
 mod pending;
 mod pins;
@@ -70,6 +71,7 @@ pub use self::reference::{Ref, Reference};
 pub use self::source::Source;
 pub use self::watch::{Notice, Watcher};
 use crate::error::Result;
+use crate::governance::origins::Origins;
 use crate::progress::Progress;
 
 /// What a release is. All kinds work alike, and a path holds one kind.
@@ -153,12 +155,20 @@ pub struct Releases {
     progress: Arc<dyn Progress>,
     packaging: Packaging,
     registration: Option<Box<Registration>>,
+    origins: Arc<Origins>,
 }
 
 impl Releases {
     /// The releases of `kind` in a namespace.
     pub fn new(fs: Fs, kind: Kind) -> Releases {
-        Releases { fs, kind, progress: Arc::new(()), packaging: Packaging::default(), registration: None }
+        Releases {
+            fs,
+            kind,
+            progress: Arc::new(()),
+            packaging: Packaging::default(),
+            registration: None,
+            origins: Arc::default(),
+        }
     }
 
     /// The releases of the kind that a path holds.

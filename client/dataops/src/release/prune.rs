@@ -68,20 +68,22 @@ impl Releases {
         let proposed = self.proposed(&ledger).await?;
         let mut pruned = Pruned { path: ledger.path.clone(), dry_run: options.dry_run, ..Pruned::default() };
 
-        let mut versions = self.versions(path).await?;
+        let mut versions = ledger.versions().await?;
+        let readable = self.versions(path).await?;
         versions.truncate(versions.len().saturating_sub(options.keep));
         if let Some(limit) = options.older_than {
             let history = ledger.history().await?;
             let ages = ages(&history, self.fs.client().settled_time().await?);
-            versions.retain(|each| ages.get(&each.info.version).is_some_and(|age| *age >= limit));
+            versions.retain(|each| ages.get(each).is_some_and(|age| *age >= limit));
         }
 
         // Newest first, since a version may be needed only by a newer one.
-        for release in versions.iter().rev() {
-            let version = release.info.version;
-            let outcome = match proposed.get(&version) {
-                Some(id) => Ok(Some(format!("proposal {id} is pending"))),
-                None => self.prune_one(&ledger, release, &pruned).await,
+        for version in versions.into_iter().rev() {
+            let found = readable.binary_search_by_key(&version, |each| each.info.version);
+            let outcome = match (proposed.get(&version), found) {
+                (Some(id), _) => Ok(Some(format!("proposal {id} is pending"))),
+                (None, Ok(at)) => self.prune_one(&ledger, &readable[at], &pruned).await,
+                (None, Err(_)) => ledger.version_dir(version).await.map(|_| Some("you may not read it".to_string())),
             };
             match outcome {
                 Ok(None) => pruned.retired.push(version),

@@ -149,7 +149,7 @@ impl Releases {
 
     async fn stage(&self, draft: &Draft) -> Result<Staged> {
         let ledger = Ledger::create(&self.fs, &draft.path, self.kind, &draft.info.publisher.name).await?;
-        Staged::begin(&ledger, manifest::encode(&draft.info, &draft.provenance, &[])).await
+        Staged::begin(&ledger, manifest::encode(&draft.info, &draft.provenance, &[]), &draft.origins).await
     }
 
     /// Leaves the path of a failed publication as it was `before`: absent, or an ordinary directory.
@@ -254,6 +254,7 @@ impl Filled {
         upload.seal(staged.ino, top).await?;
         warnings.extend(register::register(staged, &info, &provenance.identities).await?);
 
+        Box::pin(staged.origins.apply_new(&ledger.fs, &ledger.volume, staged.ino)).await?;
         let aliases = commit(staged, &info, revision, alias).await?;
         if is_skip_new && let Err(error) = ledger.record_skip(skip).await {
             warnings.push(format!("the numbers may skip again once version {version} is retired: {error}"));

@@ -137,6 +137,8 @@ impl Releases {
             let names = ledger.names().await?;
             let versions = names.with_erased();
             for version in &versions {
+                // Only a reader of a version can free its pins and files.
+                ledger.digest(*version).await?;
                 check_unneeded(&ledger, &names, *version, |user| !user.is_in(&ledger)).await?;
             }
 

@@ -13,6 +13,8 @@ use weft_core::governance::hints::ReleaseIdentity;
 use super::ledger::{CONCURRENCY, FileLock, Ledger, STAGING, listed_xattr, skip_xattr};
 use super::{Info, MANIFEST, Provenance, manifest, pins};
 use crate::error::{At, Error, Result, optional};
+use crate::governance::inheritance::governing;
+use crate::governance::origins::Origins;
 use crate::path::{join, name};
 use crate::random;
 
@@ -23,6 +25,7 @@ pub(super) struct Staged {
     pub(super) ledger: Ledger,
     pub(super) path: String,
     pub(super) ino: Ino,
+    pub(super) origins: Origins,
     staging: Ino,
     name: String,
     manifest: weft_client::File,
@@ -30,8 +33,8 @@ pub(super) struct Staged {
 }
 
 impl Staged {
-    /// Creates a tree that holds only a manifest. Also turns abandoned trees into trash.
-    pub(super) async fn begin(ledger: &Ledger, draft: Vec<u8>) -> Result<Staged> {
+    /// Creates a tree that inherits from `origins`, and holds only a manifest. Also turns abandoned trees into trash.
+    pub(super) async fn begin(ledger: &Ledger, draft: Vec<u8>, origins: &Origins) -> Result<Staged> {
         let Ledger { fs, volume, .. } = ledger;
         let _ledger_lock = ledger.lock().await?;
         if !volume.getattr(fs.cred(), ledger.ino).await.at(&ledger.path)?.flags().has(Flags::LEDGER) {
@@ -42,23 +45,37 @@ impl Staged {
         // Model servers take a directory whose name begins with a digit for a version. Nodes know the prefix.
         let tree = format!("new-{:016x}", random::unique());
         let staging = ledger.staging().await?;
-        let created = Staged::create(ledger, staging, &tree, draft).await;
+        let created = Staged::create(ledger, staging, &tree, draft, origins).await;
         if created.as_ref().is_err_and(|error| !error.is_unwritable()) {
             ledger.abandon(staging, &tree).await;
         }
         created
     }
 
-    async fn create(ledger: &Ledger, staging: Ino, tree: &str, draft: Vec<u8>) -> Result<Staged> {
+    async fn create(ledger: &Ledger, staging: Ino, tree: &str, draft: Vec<u8>, origins: &Origins) -> Result<Staged> {
         let Ledger { fs, volume, .. } = ledger;
         let path = join(&ledger.staging_path(), tree);
         let ino = volume.mkdir(fs.cred(), staging, name(tree)?, 0o777).await.at(&ledger.path)?.ino;
+        if let Err(error) = Box::pin(origins.policies.apply(fs, volume, ino)).await {
+            // The next publisher removes what stays.
+            let _ = volume.rmdir(fs.cred(), staging, name(tree)?).await;
+            return Err(error);
+        }
 
         let (manifest, ..) = volume.create_file(fs.cred(), ino, name(MANIFEST)?, 0o666, true).await.at(&ledger.path)?;
         let lock = FileLock::new(manifest.clone(), Lock::PRESENCE);
         lock.acquire(false).await.at(&path)?;
 
-        let staged = Staged { ledger: ledger.clone(), path, ino, staging, name: tree.into(), manifest, _lock: lock };
+        let staged = Staged {
+            ledger: ledger.clone(),
+            path,
+            ino,
+            origins: origins.clone(),
+            staging,
+            name: tree.into(),
+            manifest,
+            _lock: lock,
+        };
         staged.write_manifest(draft).await?;
         Ok(staged)
     }
@@ -268,6 +285,11 @@ impl Ledger {
                     }
                     // Nothing is pinned before the manifest is written, or after it is removed.
                     Err(error) if error.is_gone() || matches!(error, Error::Corrupt(_)) => {}
+                    Err(error) if error.is_denied() => {
+                        let policy = Box::pin(governing(&self.fs, &path)).await?.strict.pop().ok_or(error)?;
+                        warnings.push(format!("{path} stays until a reader under policy {policy} publishes or prunes"));
+                        return Ok(());
+                    }
                     Err(error) => return Err(error),
                 }
                 remove_tree(&self.fs, &path).await

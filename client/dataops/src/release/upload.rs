@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use weft_client::fs::{self, Fs};
-use weft_client::{Attr, Expect, FileMetadata, Ino, Name, Revision, Switch, Volume};
+use weft_client::{Attr, Expect, FileMetadata, Ino, Name, Refusal, Revision, Switch, Volume};
 use weft_core::limits::MAX_INLINE;
 
 use super::content::{Reader, changed};
 use super::ledger::CONCURRENCY;
 use super::staging::Staged;
 use super::{Content, Entry, Source};
-use crate::error::{At, Result, optional};
+use crate::error::{At, Error, Result, optional};
 use crate::path::{join, name, split};
 use crate::progress::Progress;
 
@@ -23,7 +23,7 @@ pub(super) struct Previous {
     dir: String,
     paths_by_hash: HashMap<String, String>,
     sizes: HashSet<u64>,
-    /// One of its files could not be read. No other is tried, since each attempt may last until the timeout.
+    /// One of its files could not be read or shared. No other is tried, since each attempt may last until the timeout.
     is_unreadable: AtomicBool,
 }
 
@@ -186,7 +186,14 @@ impl Upload<'_> {
         let created = self.volume().create_file(self.fs().cred(), file.dir, file.name.clone(), file.mode, true);
         let target = created.await.at(&shown)?.0;
         match blob {
-            Blob::Stored(path) => self.reflink(&self.fs().open(path).await?, &file, &target).await,
+            Blob::Stored(path) => match self.reflink(&self.fs().open(path).await?, &file, &target).await {
+                // An upload has the policies of the latest version, of which this one may keep no file.
+                Err(error) if leaves_policy(&error) && split(path).0 == self.staged.ledger.staging_path() => {
+                    let reader = Reader::cluster(self.fs(), path, file.size).await?;
+                    Ok(self.copy(reader, &file, &target).await?.0)
+                }
+                shared => shared,
+            },
             Blob::Bytes(data) => {
                 target.write_at(0, data.clone()).await.at(&shown)?;
                 target.flush().await.at(&shown)?;
@@ -220,7 +227,11 @@ impl Upload<'_> {
             return Ok(shared);
         }
 
-        let mut reader = self.read(&file).await?;
+        self.copy(self.read(&file).await?, &file, &target).await
+    }
+
+    async fn copy(&self, mut reader: Reader, file: &NewFile<'_>, target: &weft_client::File) -> Result<(Attr, String)> {
+        let shown = self.shown(file.path);
         while let Some((offset, piece)) = reader.next().await? {
             let len = piece.len() as u64;
             target.write_at(offset, piece).await.at(&shown)?;
@@ -254,7 +265,13 @@ impl Upload<'_> {
         let Some(same) = self.previous.find(self.fs(), file.size, &hash).await else { return Ok(None) };
         // That version may have been retired meanwhile.
         let Some(source) = optional(self.fs().open(same).await)? else { return Ok(None) };
-        Ok(Some((self.reflink(&source, file, target).await?, hash)))
+        match self.reflink(&source, file, target).await {
+            Err(error) if leaves_policy(&error) => {
+                self.previous.is_unreadable.store(true, Ordering::Relaxed);
+                Ok(None)
+            }
+            shared => Ok(Some((shared?, hash))),
+        }
     }
 
     async fn reflink(&self, source: &fs::File, file: &NewFile<'_>, target: &weft_client::File) -> Result<Attr> {
@@ -281,6 +298,11 @@ impl Upload<'_> {
         self.uploaded.fetch_add(bytes, Ordering::Relaxed);
         self.progress.advance(bytes);
     }
+}
+
+/// Whether chunks were not shared because their file has a policy that the new version lacks.
+fn leaves_policy(error: &Error) -> bool {
+    error.refusal() == Some(&Refusal::CrossVolume)
 }
 
 struct NewFile<'a> {

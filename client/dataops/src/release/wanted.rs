@@ -2,6 +2,7 @@
 
 use weft_client::{File, Found, Ino, Refusal, Timestamp, Volume};
 
+use super::erase::permitted;
 use super::ledger::Ledger;
 use super::{Info, MANIFEST, ReleaseId};
 use crate::error::{At, Error, Result};
@@ -53,7 +54,7 @@ impl Use {
 impl<'a> Wanted<'a> {
     pub(super) async fn of(ledger: &'a Ledger, version: u64) -> Result<Wanted<'a>> {
         let dir = ledger.version_dir(version).await?;
-        let digest = ledger.digest(version).await?;
+        let digest = permitted(ledger.digest(version).await)?.flatten();
         Ok(Wanted { ledger, version, dir: dir.ino, born: Some(dir.btime), digest })
     }
 

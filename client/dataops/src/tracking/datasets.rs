@@ -98,7 +98,7 @@ impl Dataset {
         Ok(())
     }
 
-    fn location(&self) -> Option<String> {
+    pub(super) fn location(&self) -> Option<String> {
         let Place { uri, url, path, revision } = serde_json::from_str(&self.source).ok()?;
         match (self.source_type.as_str(), path) {
             ("hugging_face", Some(repository)) => {
@@ -114,8 +114,14 @@ fn is_of_scheme(letter: char) -> bool {
 }
 
 /// The paths in the cluster that a location may stand for, most likely first.
-fn candidates(location: &str, roots: &Roots) -> Vec<String> {
-    if let Some(rest) = location.strip_prefix("hf://datasets/") {
+pub(super) fn candidates(location: &str, roots: &Roots) -> Vec<String> {
+    if let Some(rest) = location.strip_prefix("hf://") {
+        let (root, rest) = match rest.strip_prefix("datasets/") {
+            Some(rest) => (&roots.datasets, rest),
+            None => (&roots.models, rest.strip_prefix("models/").unwrap_or(rest)),
+        };
+        let rest = rest.strip_prefix("_/").unwrap_or(rest);
+
         // The revision follows the repository, also before a file's path.
         let path = match rest.split_once('@') {
             Some((repository, rest)) => {
@@ -123,7 +129,7 @@ fn candidates(location: &str, roots: &Roots) -> Vec<String> {
             }
             None => rest.splitn(3, '/').take(2).collect::<Vec<_>>().join("/"),
         };
-        return vec![join(&roots.datasets, path)];
+        return vec![join(root, path)];
     }
 
     let rest = ["weft://", "weft:", "file://", "s3:/", "s3a:/"].iter().find_map(|scheme| location.strip_prefix(scheme));
@@ -195,6 +201,7 @@ mod tests {
             ("s3", r#"{"uri": "s3://lab/wine/@latest/a.csv"}"#, "/lab/wine/@latest/a.csv"),
             ("hugging_face", r#"{"path": "team/d", "revision": null}"#, "/datasets/team/d@latest"),
             ("http", r#"{"url": "hf://datasets/team/d@7/a.csv"}"#, "/datasets/team/d@7"),
+            ("http", r#"{"url": "hf://_/m@main/weights"}"#, "/models/m@latest"),
         ] {
             let found = candidates(&dataset(source_type, source).location().unwrap(), &Roots::default());
             assert!(found.contains(&expected.into()), "{source}: {found:?}");

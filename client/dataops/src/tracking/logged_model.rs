@@ -20,7 +20,7 @@ use crate::dir::Dir;
 use crate::error::{Error, Result, optional, visible};
 use crate::path::join;
 
-const DOCUMENT: &str = "model.json";
+pub(super) const DOCUMENT: &str = "model.json";
 /// After registering a model, clients note the version in this tag.
 const VERSIONS_TAG: &str = "mlflow.modelVersions";
 
@@ -114,7 +114,15 @@ impl Tracking {
             ..new
         };
 
-        let stored = store_new(&parent.child(MODELS).await?, &id.to_string(), DOCUMENT, model).await;
+        let models = parent.child(MODELS).await?;
+        let run = model.run_id.parse::<RunId>().ok();
+        if let Some(run) = run
+            && let Err(error) = Box::pin(self.begin_model(&models, id, run)).await
+        {
+            return claim.conclude(Err(error)).await;
+        }
+
+        let stored = store_new(&models, &id.to_string(), DOCUMENT, model).await;
         Ok(LoggedModel { id, ..claim.conclude(stored).await? })
     }
 
@@ -193,12 +201,16 @@ impl Tracking {
         join(&join(&self.experiment_path(id.experiment()), MODELS), id)
     }
 
-    /// Evaluating a model needs only the right to read it. The points then belong to the run alone.
-    pub(super) async fn log_model_points(&self, model: &str, points: &[Metric]) -> Result<()> {
-        let append = async { metrics::append(&self.writable_model(model.parse()?).await?, points).await };
+    /// Evaluating a model needs only the right to read it. The points then belong to the run alone, as they do if
+    /// the run has a strict policy that the model lacks.
+    pub(super) async fn log_model_points(&self, run: &Dir, model: &str, points: &[Metric]) -> Result<()> {
+        let append = async {
+            let dir = self.writable_model(model.parse()?).await?;
+            if self.is_as_closed(&dir, run).await? { metrics::append(&dir, points).await.map(drop) } else { Ok(()) }
+        };
         match Box::pin(append).await {
             Err(error) if error.is_unwritable() || error.is_gone() || matches!(error, Error::Invalid(_)) => Ok(()),
-            appended => appended.map(drop),
+            appended => appended,
         }
     }
 

@@ -8,6 +8,8 @@ mod claim;
 mod datasets;
 mod experiment;
 pub mod filter;
+pub(crate) mod inheritance;
+mod locations;
 mod logged_model;
 mod metrics;
 mod names;

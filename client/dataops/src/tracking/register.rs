@@ -9,9 +9,10 @@ use super::artifacts::{self, Owner};
 use super::claim::Overlap;
 use super::names::check_length;
 use super::registry::{MAX_TEXT_CHARS, check_texts};
-use super::{Dataset, LoggedModel, ModelId, Pairs, Run, Stage, Tracking, Version, now_ms};
+use super::{Dataset, LoggedModel, ModelId, Pairs, Run, RunId, Stage, Tracking, Version, now_ms};
 use crate::dir::{Dir, encode};
 use crate::error::{Error, Result, optional, visible};
+use crate::governance::origins::Origins;
 use crate::governance::policies;
 use crate::release::content::Hasher;
 use crate::release::{Git, LATEST, Ledger, PublishOptions, Ref, Registration, Source};
@@ -63,11 +64,15 @@ impl Tracking {
                 return claim.conclude(Ok(version)).await;
             }
 
-            let (options, registration) = match self.lineage(&owner, new, &ledger.path).await {
+            let mut origins = Origins::default();
+            let (options, registration) = match Box::pin(self.lineage(&owner, new, name, &mut origins)).await {
                 Ok(lineage) => lineage,
                 Err(error) => return claim.conclude(Err(error)).await,
             };
-            let models = self.models().registering(Registration { request: nonce, ..registration });
+            let run = registration.run_id.parse::<RunId>().ok();
+            let is_of_run = !options.inputs.is_empty();
+            let models =
+                self.models().deriving_from(origins).registering(Registration { request: nonce, ..registration });
             let publish = move || {
                 async move { Ok((models.publish(&Source::Cluster(source), &ledger.path, &options).await, claim)) }
                     .boxed_local()
@@ -75,7 +80,14 @@ impl Tracking {
             let (published, claim) = detached(publish).await?;
 
             let version = match published {
-                Ok(published) => Ok(self.version(name, Ref::Version(published.release.info.version)).await?),
+                Ok(published) => {
+                    published.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+                    if is_of_run && let Some(run) = run {
+                        // An input that was logged during the commit has not found this version.
+                        self.cover_from(&self.run_path(run), &published.release.directory()).await?;
+                    }
+                    Ok(self.version(name, Ref::Version(published.release.info.version)).await?)
+                }
                 Err(error) => Err(error),
             };
             claim.conclude(version).await
@@ -83,7 +95,7 @@ impl Tracking {
     }
 
     /// The owner of a source, and its path there. Nothing outside the cluster is ever fetched.
-    async fn find_source(&self, source: &str) -> Result<(Owner, String)> {
+    pub(super) async fn find_source(&self, source: &str) -> Result<(Owner, String)> {
         let (scheme, path) = source.split_once(':').unwrap_or_default();
         // A host can only be a gateway of this cluster.
         let path = path.strip_prefix("//").map_or(path, |rest| rest.find('/').map_or("", |at| &rest[at..]));
@@ -155,7 +167,13 @@ impl Tracking {
     }
 
     /// A copy of a version inherits its lineage when it is published.
-    async fn lineage(&self, owner: &Owner, new: NewVersion, target: &str) -> Result<(PublishOptions, Registration)> {
+    async fn lineage(
+        &self,
+        owner: &Owner,
+        new: NewVersion,
+        name: &str,
+        origins: &mut Origins,
+    ) -> Result<(PublishOptions, Registration)> {
         let NewVersion { source, mut run_id, run_link, mut model_id, description, tags } = new;
         let mut options = PublishOptions { message: description, ..PublishOptions::default() };
         match owner {
@@ -169,9 +187,13 @@ impl Tracking {
         }
 
         if !matches!(owner, Owner::Version { .. }) {
+            let target = &self.registered_path(name)?;
+            self.keep_policies(&self.path_below(owner, "")?, &source, target, origins).await?;
+
             let model = self.readable_model(&model_id).await?;
             if let Some(model) = &model {
-                self.check_policies(&self.logged_model_path(model.id), target).await?;
+                let uri = format!("models:/{}", model.id);
+                self.keep_policies(&self.logged_model_path(model.id), &uri, target, origins).await?;
                 fill(&mut run_id, &model.run_id);
             }
             let run = match run_id.parse() {
@@ -180,12 +202,22 @@ impl Tracking {
             };
 
             if let Some(run) = &run {
-                self.check_policies(&self.run_path(run.id), target).await?;
-                options.inputs.push(format!("runs:/{}", run.id));
+                let note = |run: &mut Run| {
+                    run.registered_models.insert(name.into());
+                    Ok(())
+                };
+                self.note_in_run(run.id, &note).await?;
+
+                let uri = format!("runs:/{}", run.id);
+                self.keep_policies(&self.run_path(run.id), &uri, target, origins).await?;
+                options.inputs.push(uri);
             }
             let run = run.unwrap_or_default();
             for dataset in &run.datasets {
                 options.inputs.push(self.input(dataset).await?);
+                if dataset.release.is_none() {
+                    self.add_dataset(origins, dataset).await?;
+                }
             }
             describe(&mut options, run, model.unwrap_or_default());
         }
@@ -195,9 +227,13 @@ impl Tracking {
     }
 
     /// A manifest copies the parameters and metrics of a run or logged model, so their policies must hold for it too.
-    async fn check_policies(&self, dir: &str, target: &str) -> Result<()> {
+    async fn keep_policies(&self, dir: &str, uri: &str, target: &str, origins: &mut Origins) -> Result<()> {
+        origins.add_path(&self.fs, dir, uri).await?;
+        origins.pass_on_to(&self.fs, target).await?;
+
+        // Nodes of earlier releases pass nothing on.
         let attr = self.fs.metadata(dir).await?;
-        Box::pin(policies::check_copy(&self.fs, &[(attr.volume, attr.ino)], target)).await
+        Box::pin(policies::check_copy(&self.fs, &[(attr.volume, attr.ino)], &origins.policies, target)).await
     }
 
     /// The release that a dataset was read from, while that is there and readable. Otherwise its URI.

@@ -283,6 +283,13 @@ impl Tracking {
         if archives_others && !matches!(stage, Stage::Staging | Stage::Production) {
             return Err(Error::Invalid("only a move to Staging or Production can archive other versions".into()));
         }
+        if archives_others {
+            // A version that is closed to this user may be in that stage, and would stay there.
+            let ledger = self.registered(name).await?;
+            for other in ledger.versions().await? {
+                optional(ledger.read_release(other, Vec::new()).await)?;
+            }
+        }
         let to = |stage: Stage| Annotation { stage: Some(stage.name().into()), ..Annotation::default() };
 
         let mut version = self.version(name, Ref::Version(number)).await?;

@@ -53,6 +53,12 @@ pub struct Run {
     pub model_inputs: BTreeSet<String>,
     /// The ids of the logged models that it made, each with its step.
     pub model_outputs: Vec<(String, i64)>,
+    /// The ids of the logged models that name it as their run. They inherit the policies that it gets later.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) logged_models: BTreeSet<String>,
+    /// Likewise, the names of the registered models that may have versions of it.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) registered_models: BTreeSet<String>,
     /// The latest point of each metric. In the file, it is a checkpoint of the log up to `log_offset`.
     pub metrics: BTreeMap<String, Point>,
     pub(super) log_offset: u64,
@@ -122,7 +128,8 @@ impl Run {
     pub(super) fn footprint(&self) -> usize {
         let metrics: usize = self.metrics.keys().map(|key| key.len() + 96).sum();
         let datasets: usize = self.datasets.iter().map(Dataset::footprint).sum();
-        let models = (self.model_inputs.len() + self.model_outputs.len()) * 96;
+        let derived = self.logged_models.len() + self.registered_models.len();
+        let models = (derived + self.model_inputs.len() + self.model_outputs.len()) * 96;
         1024 + footprint(&self.params) + footprint(&self.tags) + metrics + datasets + models
     }
 }

@@ -79,7 +79,7 @@ impl Tracking {
         let of_models = take_model_points(id, &mut batch.metrics);
         let written = metrics::append(&dir, &batch.metrics).await?;
         for (model, points) in of_models {
-            self.log_model_points(&model, &points).await?;
+            self.log_model_points(&dir, &model, &points).await?;
         }
 
         if written.start / CHECKPOINT_BYTES != written.end / CHECKPOINT_BYTES
@@ -106,13 +106,15 @@ impl Tracking {
         update(&self.writable_run(id).await?, id, &|run| set_tag(&mut run.tags, key, None)).await.map(drop)
     }
 
-    /// Records what a run has read. A dataset with a known name and digest counts once.
+    /// Records what a run has read. A dataset with a known name and digest counts once. The run, and what has
+    /// been derived from it, inherits the strict policies of the inputs.
     pub async fn log_inputs(&self, id: RunId, mut datasets: Vec<Dataset>, models: &[String]) -> Result<()> {
         let dir = self.writable_run(id).await?;
         Dataset::check_all(&datasets)?;
         for dataset in &mut datasets {
             dataset.release = self.release_of(dataset).await?;
         }
+        let inherits = Box::pin(self.inherit_inputs(&dir, &datasets, models)).await?;
 
         let add = |run: &mut Run| {
             for dataset in &datasets {
@@ -123,7 +125,8 @@ impl Tracking {
             run.model_inputs.extend(models.iter().cloned());
             Ok(())
         };
-        update(&dir, id, &add).await.map(drop)
+        let run = update(&dir, id, &add).await?;
+        if inherits { Box::pin(self.cover_derived(&run)).await } else { Ok(()) }
     }
 
     /// Records the logged models that a run has made, each with its step.
@@ -136,7 +139,13 @@ impl Tracking {
             }
             Ok(())
         };
-        update(&self.writable_run(id).await?, id, &add).await.map(drop)
+        update(&self.writable_run(id).await?, id, &add).await?;
+
+        for (model, _) in models {
+            let Ok(model) = model.parse() else { continue };
+            self.cover_model(id, model).await?;
+        }
+        Ok(())
     }
 
     /// Records the description of a model among the run's artifacts, as MLflow 2 and R do.
@@ -357,7 +366,7 @@ async fn checkpoint(dir: &Dir, id: RunId, durable: u64) -> Result<()> {
     update(dir, id, &store).await.map(drop)
 }
 
-fn update<'a>(
+pub(super) fn update<'a>(
     dir: &'a Dir,
     id: RunId,
     change: &'a (dyn Fn(&mut Run) -> Result<(), Error> + Sync),

@@ -166,6 +166,11 @@ async fn list(releases: &Releases, args: ListArgs, json: bool) -> Result<(), Fai
         output::note(format!("version {version} is erased: `erase` or `retire` removes what is left of it"));
     }
 
+    let count = releases.summary(path).await.doing("list")?.map_or(0, |all| all.versions.len());
+    if count > versions.len() {
+        warn(&[format!("{path} has {count} versions, of which you may read {}", versions.len())]);
+    }
+
     let mut query = Query::default();
     query.filters = args.filters;
     query.tags = args.tags;

@@ -1,0 +1,200 @@
+//! Passes policies from inputs to a run, and from there to its logged models and registered versions.
+//!
+//! A new model is noted in its run before it asks for the run's policies, and a run inherits before it reads those
+//! notes. So if the two race, at least one sees the other.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use weft_client::fs::Fs;
+use weft_client::inheritance::Inherited;
+
+use super::experiment::{MODELS, RUNS};
+use super::{Dataset, LoggedModel, ModelId, Roots, Run, RunId, Tracking, logged_model, runs};
+use crate::RevisionCache;
+use crate::dir::Dir;
+use crate::error::{At, Error, Result, optional, visible};
+use crate::governance::inheritance::governing;
+use crate::governance::origins::Origins;
+use crate::path::{self, join, split};
+use crate::release::{Ledger, State};
+
+impl Tracking {
+    /// Lets a run inherit from inputs that it is about to record. Returns whether any has a strict policy.
+    pub(super) async fn inherit_inputs(&self, run: &Dir, datasets: &[Dataset], models: &[String]) -> Result<bool> {
+        let mut origins = Origins::default();
+        for dataset in datasets {
+            self.add_dataset(&mut origins, dataset).await?;
+        }
+        for model in models {
+            self.add_location(&mut origins, &format!("models:/{model}")).await?;
+        }
+
+        origins.policies.apply(&self.fs, &run.volume, run.attr.ino).await?;
+        if let Some(warning) = origins.warning(&self.fs, &run.path).await? {
+            tracing::warn!("{warning}");
+        }
+        Ok(!origins.policies.inherited().is_empty())
+    }
+
+    /// Notes in a run what is derived from it. Deriving needs neither the right to write there, nor space.
+    pub(super) fn note_in_run<'a>(
+        &'a self,
+        id: RunId,
+        note: &'a (dyn Fn(&mut Run) -> Result<()> + Sync),
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let Some(dir) = visible(Dir::open(&self.fs, &self.run_path(id)).await)? else { return Ok(()) };
+            match runs::update(&dir, id, note).await {
+                Err(error) if error.is_transient() => Err(error),
+                _ => Ok(()),
+            }
+        })
+    }
+
+    /// Makes the directory of a run's logged model, under all policies of the run.
+    pub(super) async fn begin_model(&self, models: &Dir, id: ModelId, run: RunId) -> Result<()> {
+        let dir = models.make(&id.to_string()).await?;
+        let note = |run: &mut Run| {
+            run.logged_models.insert(id.to_string());
+            Ok(())
+        };
+        self.note_in_run(run, &note).await?;
+
+        let covered = self.cover_model(run, id).await;
+        if covered.is_err() {
+            // Without its document, what stays is never listed.
+            let _ = self.fs.remove_dir(&dir.path).await;
+        }
+        covered
+    }
+
+    pub(super) fn cover_model(&self, run: RunId, model: ModelId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let path = self.logged_model_path(model);
+            let mut origins = Origins::default();
+            visible(origins.add_path(&self.fs, &self.run_path(run), &format!("runs:/{run}")).await)?;
+            origins.pass_on_to(&self.fs, &path).await?;
+            cover(&self.fs, &path, origins.policies.inherited()).await
+        })
+    }
+
+    /// Passes a run's policies on to what has been derived from it so far.
+    pub(super) async fn cover_derived(&self, run: &Run) -> Result<()> {
+        for model in models_of(run) {
+            self.cover_model(run.id, model).await?;
+        }
+
+        // Each version with the directory that it is derived from, so that a lift holds downstream.
+        let mut left = Vec::new();
+        for name in &run.registered_models {
+            let Some(model) = optional(self.registered_model(name).await)? else { continue };
+            for version in model.versions {
+                if version.registration.run_id == run.id.to_string() && version.details.provenance.origin.is_none() {
+                    left.push((self.run_path(run.id), version.details.release.path.clone(), version.number()));
+                }
+            }
+        }
+
+        let mut seen = BTreeSet::new();
+        while let Some((from, path, version)) = left.pop() {
+            let dir = join(&path, version);
+            self.cover_from(&from, &dir).await?;
+
+            let dependents = Ledger::open(&self.fs, &path).await?.dependents(version).await?;
+            for each in dependents {
+                let next = (dir.clone(), each.path, each.version);
+                if each.state == State::Published && seen.insert(next.clone()) {
+                    left.push(next);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes on the strict policies of one directory to another.
+    pub(super) async fn cover_from(&self, from: &str, to: &str) -> Result<()> {
+        let mut origins = Origins::default();
+        visible(origins.add_path(&self.fs, from, from).await)?;
+        cover(&self.fs, to, origins.policies.inherited()).await
+    }
+
+    /// Whether a directory has all strict policies of a run, so that it may repeat the run's metrics.
+    pub(super) async fn is_as_closed(&self, dir: &Dir, run: &Dir) -> Result<bool> {
+        if !self.fs.client().is_authenticated() {
+            return Ok(true);
+        }
+        let needed = governing(&self.fs, &run.path).await?.strict;
+        if needed.is_empty() {
+            return Ok(true);
+        }
+
+        let present = governing(&self.fs, &dir.path).await?;
+        Ok(needed.iter().all(|policy| present.strict.contains(policy) || present.attached.contains(policy)))
+    }
+}
+
+/// The directories of the logged models of the run at a path, or of all runs in it. None for any other path.
+pub(crate) fn logged_models_at<'a>(fs: &'a Fs, path: &'a str) -> BoxFuture<'a, Result<BTreeSet<String>>> {
+    Box::pin(async move {
+        let mut found = BTreeSet::new();
+        let path = path::canonicalize(fs, path).await?;
+        let run = split(&path).1.parse::<RunId>().ok();
+        let (experiment, name) = split(if run.is_some() { split(&path).0 } else { path.as_str() });
+        if name != RUNS {
+            return Ok(found);
+        }
+        let Some(models) = optional(Dir::open(fs, &join(experiment, MODELS)).await)? else { return Ok(found) };
+
+        // The run knows those in other experiments, and those that this user may not read.
+        let mut is_run_read = false;
+        if let Some(id) = run {
+            let roots = Roots { experiments: join(split(experiment).0, ""), ..Roots::default() };
+            let tracking = Tracking::new(fs.clone(), Arc::new(roots), Arc::new(RevisionCache::new(0)));
+            if let Some(run) = visible(tracking.run(id).await)? {
+                found.extend(models_of(&run).into_iter().map(|id| tracking.logged_model_path(id)));
+                is_run_read = true;
+            }
+        }
+
+        for (name, attr) in models.subdirectories().await? {
+            if name.parse::<ModelId>().is_err() {
+                continue;
+            }
+            let dir = models.listed(&name, attr);
+            let read = dir.read::<LoggedModel>(logged_model::DOCUMENT).await;
+            let model = if is_run_read { visible(read)?.flatten() } else { read? };
+            let its_run = model.and_then(|model| model.run_id.parse::<RunId>().ok());
+            if its_run.is_some() && (run.is_none() || its_run == run) {
+                found.insert(dir.path);
+            }
+        }
+        Ok(found)
+    })
+}
+
+/// Lets the directory at a path, if there is one, inherit those of the policies that it has not inherited yet.
+pub(crate) fn cover<'a>(fs: &'a Fs, path: &'a str, mut policies: Vec<Inherited>) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        if policies.is_empty() {
+            return Ok(());
+        }
+        let Some(present) = optional(governing(fs, path).await)? else { return Ok(()) };
+        policies.retain(|new| present.inherited.iter().all(|known| known.policy != new.policy));
+        let Some(Inherited { policy, input, .. }) = policies.first().cloned() else { return Ok(()) };
+
+        let dir = fs.locate(path).await?;
+        match dir.volume.inherit(fs.cred(), dir.found.ino, policies).await.at(path) {
+            Err(error) if error.is_denied() => Err(Error::Denied(format!(
+                "{path} must inherit policy {policy} from {input}, and you may not close it: ask a governor"
+            ))),
+            inherited => inherited,
+        }
+    })
+}
+
+fn models_of(run: &Run) -> Vec<ModelId> {
+    let ids: BTreeSet<&String> = run.model_outputs.iter().map(|(id, _)| id).chain(&run.logged_models).collect();
+    ids.into_iter().filter_map(|id| id.parse().ok()).collect()
+}
