@@ -99,6 +99,7 @@ mod snapshot_cache;
 pub mod stall;
 mod status;
 pub mod storage;
+pub mod strict;
 mod switch;
 mod tickets;
 mod topology;

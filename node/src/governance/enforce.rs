@@ -30,6 +30,7 @@ use super::{Resource, Turn};
 use crate::env::Clock;
 use crate::map::SharedMap;
 use crate::meta::Group;
+use crate::meta::copier::Copier;
 use crate::site::service::SiteService;
 use crate::storage::Storage;
 use crate::trust::KeyStore;
@@ -50,6 +51,7 @@ pub(crate) struct Enforcer {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) reporter: Reporter,
     pub(super) storage: Arc<Storage>,
+    pub(super) copier: Copier,
     bindings: BindingCache,
     /// Stands for every caller of a plaintext cluster.
     anonymous: Principal,
@@ -77,7 +79,7 @@ pub(crate) struct Verdict {
 }
 
 impl Enforcer {
-    pub(crate) fn new(site: SiteService, storage: Arc<Storage>, clock: Arc<dyn Clock>) -> Arc<Enforcer> {
+    pub(crate) fn new(site: SiteService, copier: Copier, clock: Arc<dyn Clock>) -> Arc<Enforcer> {
         let key_store = site.key_store.clone();
         let map = site.map.clone();
         let anonymous = Principal::default();
@@ -86,7 +88,8 @@ impl Enforcer {
             map,
             clock,
             reporter: Reporter::new(site),
-            storage,
+            storage: copier.storage.clone(),
+            copier,
             bindings: BindingCache::default(),
             anonymous,
         })

@@ -85,6 +85,16 @@ impl Request<'_> {
                 Box::pin(self.cover(group, &policy, dry_run)).await.map(GovernAnswer::Volumes)
             }
             VolumeAsk::BindRoot { .. } | VolumeAsk::NestedVolumes { .. } => Err(Refusal::NotPermitted),
+            VolumeAsk::Lift(ask) => Box::pin(self.lift(group, cred, ask)).await,
+            VolumeAsk::Products(cursor) => Box::pin(self.products(group, cred, cursor)).await,
+            VolumeAsk::Cover { dir, inherited } => {
+                Box::pin(self.cover(group, cred, dir, inherited)).await.map(|()| GovernAnswer::Done)
+            }
+            VolumeAsk::FindHeir { policy, after } => {
+                let find = |judge: &mut Judge<'_>| judge.find_heir(&policy, after);
+                let (path, next) = group.read(|view| self.judging(view, cred, find)).await??;
+                Ok(GovernAnswer::Heir { path, next })
+            }
             VolumeAsk::Attachments => {
                 let list = |view: &dyn View| {
                     let Some((_, record)) = Guard::of_volume(view, self.volume)? else { return Ok(None) };

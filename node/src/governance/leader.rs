@@ -141,6 +141,11 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
             let page = audit::page_from(view, caller.as_ref(), changes, from);
             page.map(|(events, next)| GovernAnswer::NumberedEvents { events, next })
         }
+        GovernAsk::LiftRequests => {
+            group.cluster_level().require(FeatureLevel::REFERENCES)?;
+            let list = caller.map_or(Ok(Vec::new()), |caller| governance::lifts::list(view, &caller));
+            list.map(GovernAnswer::LiftRequests)
+        }
         GovernAsk::Proposals => {
             caller.map_or(Ok(Vec::new()), |caller| proposals::list(view, &caller)).map(GovernAnswer::Proposals)
         }

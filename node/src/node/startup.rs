@@ -371,7 +371,6 @@ impl Components {
     }
 
     fn leader_services(&self) -> LeaderServices {
-        let enforcer = Enforcer::new(self.site.clone(), self.storage.clone(), self.env.clock.clone());
         let copier = Copier {
             map: self.map.clone(),
             peers: self.peers.clone(),
@@ -380,6 +379,7 @@ impl Components {
             site: self.site.clone(),
             storage: self.storage.clone(),
         };
+        let enforcer = Enforcer::new(self.site.clone(), copier.clone(), self.env.clock.clone());
         let images = self.groups.as_ref().map(|groups| Images::new(groups.clone(), copier.clone()));
         LeaderServices { enforcer, copier, images }
     }

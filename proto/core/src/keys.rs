@@ -244,6 +244,11 @@ pub(crate) fn site_counters() -> Bytes {
     Key::of(SITE).u8(161).done()
 }
 
+/// A request for a lift.
+pub(crate) fn site_lift_request(id: u64) -> Bytes {
+    Key::of(SITE).u8(178).u64(id).done()
+}
+
 /// A request for access.
 pub(crate) fn site_request(id: u64) -> Bytes {
     Key::of(SITE).u8(162).u64(id).done()

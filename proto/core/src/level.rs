@@ -297,6 +297,10 @@ impl SiteCommand {
             SiteCommand::Storage(_) | SiteCommand::Govern { change: Change::TakePolicy { .. }, .. } => {
                 FeatureLevel::LOCATORS
             }
+            SiteCommand::Govern {
+                change: Change::RequestLift { .. } | Change::Lifted { .. } | Change::DecideLift { .. },
+                ..
+            } => FeatureLevel::REFERENCES,
             SiteCommand::Govern { change: Change::HoldPin { .. } | Change::SetMirrorDependents { .. }, .. } => {
                 FeatureLevel::REFERENCES
             }

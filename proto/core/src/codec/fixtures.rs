@@ -22,7 +22,7 @@ use super::wire::Code;
 use super::{decode, encode, encode_born, encode_gone};
 use crate::access::Acl;
 use crate::access::capability::Capability;
-use crate::access::guard::{DirLookup, Junction, Junctions, SourceCopies, VersionTrace};
+use crate::access::guard::{DirLookup, Junction, Junctions, SourceCopies, VersionTrace, LiftAsk, Product};
 use crate::access::principal::Principal;
 use crate::entry::{Caller, Command, Cred, Entry};
 use crate::governance::Governing;
@@ -31,6 +31,7 @@ use crate::governance::catalog::{CatalogEntry, ReplacedVolume};
 use crate::governance::erasures::Erasure;
 use crate::governance::hints::{Birth, ReleaseIdentity};
 use crate::governance::holds::{MirrorDependents, PinId, RemoteDependent};
+use crate::governance::lifts::{Lift, LiftRequest};
 use crate::governance::proposals::{AliasMove, Proposal};
 use crate::governance::protection::{Protection, ProtectionUpdate};
 use crate::governance::requests::{AccessRequest, RequestState};
@@ -173,6 +174,7 @@ fn formats() -> Vec<Format> {
         TrustConfig TrustOutcome TrustRecord Unneeded User Volume VolumeAsk WriteBackItem XattrMode XattrName
         DirLookup Junction Junctions RingDates Fence FencedCommand Promotion PromotionCommand PromotionStage
         ReplacedVolume SourceCopies VersionTrace RestrictionCursor
+        Lift LiftAsk LiftRequest Product
         Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent SnapshotHold
         Claim Handover Lineage Marks Role Stance Takeover SlotSwap
         Governing Inherited Restriction RestrictionSummary
@@ -214,6 +216,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         restriction_summary(space) restriction(space, Birth { ino, time: Timestamp { secs: 7, nanos: 8 } })
         restriction_change(space, 7) site_strict_policies()
         bindings_source(space, volume) site_user_since(user) site_last_version(SlotId(7), ino)
+        site_lift_request(7)
         site_dependents(SlotId(7), ino) site_dependent(SlotId(7), ino, 8) site_protections(SlotId(7)) site_proposal(7)
         site_erasure(7, 8, 9) site_ring_index(true) site_user_event_count(true, 7) site_user_event(true, 7, 8)
         site_busiest_user(true, 7, 8) site_former_slot(volume, 7) holds() intake() staged(7, &inode)

@@ -1,12 +1,13 @@
 //! Encoding of governance records, commands and messages.
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
-use crate::access::guard::{DirLookup, Junction, Junctions, SourceCopies, VersionTrace};
+use crate::access::guard::{DirLookup, Junction, Junctions, SourceCopies, VersionTrace, LiftAsk, Product};
 use crate::governance::audit::{Event, RingDates, RingIndex};
 use crate::governance::catalog::{CatalogEntry, ReplacedVolume};
 use crate::governance::erasures::Erasure;
 use crate::governance::hints::{Birth, ReleaseIdentity};
 use crate::governance::holds::{MirrorDependents, PinId, RemoteDependent};
+use crate::governance::lifts::{Lift, LiftRequest};
 use crate::governance::proposals::{AliasMove, Proposal};
 use crate::governance::protection::{Protection, ProtectionUpdate};
 use crate::governance::requests::{AccessRequest, RequestState};
@@ -74,6 +75,9 @@ code_enum!(Change {
     81 => SetMirrorDependents { space, report },
     85 => MergeProtections { volume, token, protections },
     90 => SetStrict { policy, is_strict },
+    161 => RequestLift { by, lift },
+    162 => Lifted { by, lift },
+    163 => DecideLift { id, state },
 });
 code_enum!(GovernAsk {
     1 => Change(change),
@@ -92,6 +96,7 @@ code_enum!(GovernAsk {
     51 => RemoteDependents { volume, dir },
     65 => ReceivedProtections { slot, token },
     90 => StrictPolicies,
+    161 => LiftRequests,
 });
 code_enum!(VolumeAsk {
     1 => Inspect(inos),
@@ -125,6 +130,10 @@ code_enum!(VolumeAsk {
     172 => Cover { policy, dry_run },
     173 => BindRoot { policy, user, map_version },
     174 => NestedVolumes { map_version },
+    161 => Lift(ask),
+    162 => Products(cursor),
+    163 => Cover { dir, inherited },
+    164 => FindHeir { policy, after },
 });
 code_enum!(GovernAnswer {
     1 => Done,
@@ -154,6 +163,9 @@ code_enum!(GovernAnswer {
     116 => VersionTrace(trace),
     117 => SourceCopies(copies),
     172 => Volumes(all),
+    161 => LiftRequests(requests),
+    162 => Products { list, next },
+    164 => Heir { path, next },
 });
 code_struct!(Governing { attached, inherited, strict, is_erased });
 code_struct!(Inherited { policy, input, is_lifted });
@@ -163,6 +175,10 @@ code_struct!(Birth { ino, time });
 code_struct!(VersionTrace { tree, is_erased, sources, files });
 code_struct!(SourceCopies { holders, has_changed_files });
 code_struct!(ReleaseIdentity { site, tenant, space, volume, ledger, tree });
+code_struct!(Lift { policy, space, volume, dir, path, input, reason });
+code_struct!(LiftAsk { policy, dir, below, reason, is_request });
+code_struct!(LiftRequest { id, user, name, tenant, slot, lift, created, state, decided_by });
+code_struct!(Product { dir, path, governing, inputs, problem });
 code_struct!(PinId { uid, id });
 code_struct!(SnapshotHold { epoch, uid, holder });
 code_struct!(PinUsage { uid, pins, held_bytes });

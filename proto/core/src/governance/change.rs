@@ -6,6 +6,7 @@ use super::catalog::{self, CatalogEntry, EntryId};
 use super::erasures::{self, Erasure};
 use super::hints::ReleaseIdentity;
 use super::holds::{self, MirrorDependents, PinId};
+use super::lifts::{self, Lift};
 use super::proposals::{self, AliasMove};
 use super::protection::{self, Protection, ProtectionUpdate};
 use super::releases;
@@ -90,6 +91,12 @@ pub enum Change {
     MergeProtections { volume: VolumeId, token: u64, protections: Vec<Protection> },
     /// Makes a policy strict, or ends that. What has inherited it keeps it. Governors only; needs feature level 12.
     SetStrict { policy: String, is_strict: bool },
+    /// Asks for a lift, for the user `by`. Nodes only; needs feature level 12.
+    RequestLift { by: PrincipalId, lift: Box<Lift> },
+    /// Approves the requests for a lift that the user `by` has made. Nodes only; needs feature level 12.
+    Lifted { by: PrincipalId, lift: Box<Lift> },
+    /// Denies or withdraws a request for a lift. Needs feature level 12.
+    DecideLift { id: u64, state: RequestState },
 }
 
 impl Change {
@@ -167,6 +174,7 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
         Change::DeleteTenant { name } => cx.delete_tenant(name)?,
         Change::Propose(change) => proposals::create(&mut cx, change)?,
         Change::DecideProposal { id, state } => proposals::decide(&mut cx, *id, *state)?,
+        Change::DecideLift { id, state } => lifts::decide(&mut cx, *id, *state)?,
         Change::Readmit { name } => sign_in::readmit(&mut cx, name)?,
         _ if cx.author.is_some() => return Err(refused("only nodes make this change".into())),
         Change::Expire => requests::expire(&mut cx)?,
@@ -184,6 +192,14 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
         Change::Protect { by, update } => {
             cx.author = principal(cx.out, &before, *by)?;
             protection::update(&mut cx, update)?;
+        }
+        Change::RequestLift { by, lift } => {
+            cx.author = principal(cx.out, &before, *by)?;
+            lifts::create(&mut cx, lift)?;
+        }
+        Change::Lifted { by, lift } => {
+            cx.author = principal(cx.out, &before, *by)?;
+            lifts::approve_all(&mut cx, lift)?;
         }
         Change::SignIn { by, person } => {
             cx.author = principal(cx.out, &before, *by)?;

@@ -7,11 +7,12 @@ use super::catalog::{CatalogEntry, EntryId};
 use super::erasures::Erasure;
 use super::hints::{Birth, ReleaseIdentity};
 use super::holds::{PinId, RemoteDependent};
+use super::lifts::LiftRequest;
 use super::proposals::Proposal;
 use super::protection::Protection;
 use super::requests::AccessRequest;
 use super::{Change, Expr, Rules};
-use crate::access::guard::{DirLookup, Junctions, SourceCopies, VersionTrace};
+use crate::access::guard::{DirLookup, Junctions, SourceCopies, VersionTrace, LiftAsk, Product};
 use crate::access::principal::Principal;
 use crate::codec::{self, CodecError};
 use crate::ids::{Epoch, Ino, SlotId, SpaceId, VolumeId};
@@ -56,6 +57,8 @@ pub enum GovernAsk {
     ReceivedProtections { slot: SlotId, token: u64 },
     /// `StrictPolicies`: those that the caller sees. Nodes before feature level 12 lack it.
     StrictPolicies,
+    /// `LiftRequests`; see [`super::lifts::list`]. Needs feature level 12.
+    LiftRequests,
 }
 
 /// A request to the leader of a volume's group.
@@ -138,6 +141,14 @@ pub enum VolumeAsk {
     /// `Done`. Lets a directory inherit policies; see [`crate::access::guard::Judge::may_inherit`]. Needs feature
     /// level 12.
     Inherit { dir: Ino, inherited: Vec<Inherited> },
+    /// `Governing`, of the directory afterwards; see [`crate::access::guard::Judge::may_lift`]. Needs feature level 12.
+    Lift(LiftAsk),
+    /// `Products`; see [`crate::access::guard::Judge::products`]. Nodes before feature level 12 lack it.
+    Products(Bytes),
+    /// `Done`. As `Inherit`, but a governor may name a directory that only snapshots have. Needs feature level 12.
+    Cover { dir: Birth, inherited: Inherited },
+    /// `Heir`; see [`crate::access::guard::Judge::find_heir`]. Nodes before feature level 12 lack it.
+    FindHeir { policy: String, after: u64 },
 }
 
 /// The answer to an [`GovernAsk`] or a [`VolumeAsk`].
@@ -197,6 +208,12 @@ pub enum GovernAnswer {
     StrictPolicies(Vec<String>),
     /// `None` for an inode that does not exist.
     Governing(Vec<Option<Governing>>),
+    /// By id, each with whether the caller may decide it.
+    LiftRequests(Vec<(LiftRequest, bool)>),
+    /// A page, and the cursor of the next one, which is empty at the end.
+    Products { list: Vec<Product>, next: Bytes },
+    /// A path if one was found, and the position to go on from, which is 0 at the end.
+    Heir { path: Option<String>, next: u64 },
 }
 
 /// The policies of an inode, and where each comes from.

@@ -11,6 +11,7 @@ mod expr;
 pub mod fair;
 pub mod hints;
 pub mod holds;
+pub mod lifts;
 mod message;
 pub mod proposals;
 pub mod protection;

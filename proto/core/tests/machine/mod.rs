@@ -20,6 +20,7 @@ mod posix;
 mod read_leases;
 mod releases;
 mod removal_leases;
+mod restrictions;
 mod search;
 mod sessions;
 mod snapshots;

@@ -12,10 +12,12 @@ mod erased;
 mod index;
 mod inheritance;
 mod ledger;
+mod lift;
 mod locate;
 mod locks;
 mod paths;
 mod place;
+mod products;
 mod requests;
 mod scope;
 mod staging;
@@ -48,9 +50,11 @@ pub use index::BindingCache;
 pub use ledger::{
     LedgerFacts, dependents_of, ledger_facts, links_to, may_have_dependent, version_birth, version_named,
 };
+pub use lift::LiftAsk;
 pub use locate::{DirLookup, Junction, Junctions, VisiblePath};
 pub use locks::LockRights;
 pub use paths::{attachments, byte_quota, is_ledger, path_of};
+pub use products::{Product, UnreadProduct};
 pub(crate) use requests::check_write_back;
 pub use requests::target_of;
 

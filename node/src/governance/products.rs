@@ -1,0 +1,143 @@
+//! Tells a governor the inputs of releases, runs and logged models, and restricts them. The governor may have no right
+//! to read them, so the leader reads each document, and passes on only the keys that name inputs.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::Value;
+use tokio::time::Instant;
+use weft_core::access::guard::{Target, UnreadProduct};
+use weft_core::entry::Cred;
+use weft_core::governance::hints::Birth;
+use weft_core::governance::{GovernAnswer, governs};
+use weft_core::namespace::inode::ExtentBody;
+use weft_core::namespace::restrictions::{Inherited, Restriction};
+use weft_core::refusal::Refusal;
+
+use super::{Request, restrict};
+use crate::chunk::index::ChunkKey;
+use crate::meta::Group;
+
+/// How long one request reads documents.
+const ROUND: Duration = Duration::from_millis(500);
+/// The most for one product. An answer takes no further one beyond this.
+const MAX_INPUTS_BYTES: usize = 512 << 10;
+/// Begins a manifest's list of files, which comes last.
+const FILES: &[u8] = b",\n  \"files\": [";
+const KEYS: &[&str] = &[
+    "digest",
+    "inputs",
+    "environment",
+    "origin",
+    "external_inputs",
+    "identities",
+    "registration",
+    "datasets",
+    "model_inputs",
+    "model_outputs",
+    "run_id",
+];
+
+impl Request<'_> {
+    pub(super) async fn products(&self, group: &Group, cred: &Cred, cursor: Bytes) -> Result<GovernAnswer, Refusal> {
+        let (page, next) = group.read(|view| self.judging(view, cred, |judge| judge.products(&cursor))).await??;
+        let deadline = Instant::now() + ROUND;
+
+        let mut list = Vec::new();
+        let mut bytes = 0;
+        for mut each in page {
+            if !list.is_empty() && (bytes > MAX_INPUTS_BYTES || Instant::now() >= deadline) {
+                return Ok(GovernAnswer::Products { list, next: each.cursor });
+            }
+            if each.product.problem.is_none() {
+                let inputs = self.read_document(&each).await.and_then(inputs_of);
+                match inputs {
+                    Ok(inputs) => each.product.inputs = inputs,
+                    Err(why) => each.product.problem = Some(why),
+                }
+            }
+
+            bytes += each.product.inputs.len() + each.product.path.len();
+            list.push(each.product);
+        }
+        Ok(GovernAnswer::Products { list, next })
+    }
+
+    /// As [`Request::inherit`], but a governor's directory may be only in a snapshot.
+    pub(super) async fn cover(&self, group: &Group, cred: &Cred, dir: Birth, from: Inherited) -> Result<(), Refusal> {
+        if from.is_lifted || !governs(self.user, self.tenant()) {
+            return self.inherit(group, cred, dir.ino, vec![from]).await;
+        }
+
+        let detail = format!("policy {} from {}", from.policy, from.input);
+        let is_new = restrict(group, self.volume, vec![(dir, Restriction::inheriting(vec![from]))]).await?;
+        let target = Target { epoch: None, ino: dir.ino, name: None };
+        if is_new && let Some(event) = self.event(group, &target, "policy-inherited", detail) {
+            self.enforcer.reporter.push(event);
+        }
+        Ok(())
+    }
+
+    async fn read_document(&self, unread: &UnreadProduct) -> Result<Vec<u8>, String> {
+        let mut bytes = Vec::new();
+        for extent in &unread.extents {
+            bytes.resize(extent.offset as usize, 0);
+            match &extent.body {
+                ExtentBody::Inline(part) => bytes.extend_from_slice(part),
+                ExtentBody::Chunk { chunk, pg, at, chunk_len } => {
+                    let key = ChunkKey { pg: *pg, space: unread.space, chunk: *chunk };
+                    let read = Box::pin(self.enforcer.copier.read(key, *chunk_len)).await;
+                    let (data, _) = read.map_err(|refusal| refusal.to_string())?;
+                    bytes.extend(data.iter().copied().skip(*at as usize).take(extent.len as usize));
+                }
+                ExtentBody::Zero => {}
+            }
+        }
+        bytes.truncate(unread.len as usize);
+        Ok(bytes)
+    }
+}
+
+fn inputs_of(mut bytes: Vec<u8>) -> Result<String, String> {
+    if let Some(end) = memchr::memmem::find(&bytes, FILES) {
+        bytes.truncate(end);
+        bytes.push(b'}');
+    }
+    let mut document: Value = serde_json::from_slice(&bytes).map_err(|error| format!("it is damaged: {error}"))?;
+    if document["format"].as_u64().is_some_and(|format| format > 1) {
+        return Err("it has a newer format".into());
+    }
+
+    keep(&mut document, KEYS);
+    if let Some(registration) = document.get_mut("registration") {
+        keep(registration, &["source", "run_id", "model_id"]);
+    }
+    for dataset in document.get_mut("datasets").and_then(Value::as_array_mut).into_iter().flatten() {
+        keep(dataset, &["name", "source_type", "source", "release"]);
+    }
+
+    let inputs = document.to_string();
+    if inputs.len() > MAX_INPUTS_BYTES { Err("it names too many inputs".into()) } else { Ok(inputs) }
+}
+
+fn keep(value: &mut Value, keys: &[&str]) {
+    match value {
+        Value::Object(fields) => fields.retain(|key, _| keys.contains(&key.as_str())),
+        other => *other = Value::Null,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_inputs_of_a_document_are_passed_on() {
+        let run = r#"{"params": {"a": "secret"}, "datasets": [{"name": "d", "profile": "secret"}]}"#;
+        assert_eq!(inputs_of(run.into()).unwrap(), r#"{"datasets":[{"name":"d"}]}"#);
+
+        let cut_manifest = "{\"message\": \"secret\", \"inputs\": [],\n  \"files\": [{\"pa";
+        assert_eq!(inputs_of(cut_manifest.into()).unwrap(), r#"{"inputs":[]}"#);
+        assert!(inputs_of("{".into()).is_err());
+    }
+}

@@ -1,0 +1,239 @@
+//! Finds a volume's *products*: its releases, runs and logged models. Each has a document that names its inputs.
+//!
+//! A search pages through the volume's directory entries, and then through those that only its snapshots have.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use super::{Judge, Target, path_of, seen, split};
+use crate::governance::hints::Birth;
+use crate::governance::{Governing, governs};
+use crate::ids::{Epoch, Ino, SpaceId};
+use crate::name::Name;
+use crate::namespace::fail::Fail;
+use crate::namespace::flags::Flags;
+use crate::namespace::inode::{Dirent, Extent, Kind};
+use crate::namespace::restrictions::{self, RestrictionSummary};
+use crate::namespace::{records, snapshot};
+use crate::refusal::Refusal;
+use crate::view::{View, ViewError};
+use crate::{codec, keys};
+
+const MANIFEST: &[u8] = b"weft-release.json";
+const DOCUMENTS: [&[u8]; 3] = [MANIFEST, b"run.json", b"model.json"];
+const PAGE_ENTRIES: usize = 8192;
+const PAGE_DOCUMENTS: usize = 64;
+/// No run's document is longer, nor the description in a manifest.
+const MAX_READ_BYTES: u64 = 8 << 20;
+
+/// A release, run or logged model.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Product {
+    /// Its directory.
+    pub dir: Birth,
+    /// In its volume. It leads through a snapshot if only snapshots have it.
+    pub path: String,
+    /// Its policies.
+    pub governing: Governing,
+    /// JSON with those keys of its document that name inputs.
+    pub inputs: String,
+    /// Why the inputs are unknown.
+    pub problem: Option<String>,
+}
+
+/// A product whose document has yet to be read.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct UnreadProduct {
+    /// Without its inputs.
+    pub product: Product,
+    /// Where a search finds it again.
+    pub cursor: Bytes,
+    /// The space of the document's chunks.
+    pub space: SpaceId,
+    /// The bytes to read.
+    pub len: u64,
+    /// Their extents.
+    pub extents: Vec<Extent>,
+}
+
+/// Some products, and the cursor of the next page, which is empty at the end.
+type Page = (Vec<UnreadProduct>, Bytes);
+/// A path, and the position to go on from, which is 0 at the end.
+type HeirPage = (Option<String>, u64);
+
+impl Judge<'_> {
+    /// A page of products. The first cursor is empty, and so is the one after the last page.
+    ///
+    /// # Errors
+    /// The store failed. The inner error says that the caller is no governor.
+    pub fn products(&self, cursor: &Bytes) -> Result<Result<Page, Refusal>, ViewError> {
+        split(self.search_products(cursor))
+    }
+
+    /// Searches one page of the restrictions for a directory that inherits a policy. Returns its path, and the position
+    /// of the next page, which is 0 at the end. A deleted directory counts while the volume has snapshots.
+    ///
+    /// # Errors
+    /// As [`Judge::products`].
+    pub fn find_heir(&self, policy: &str, after: u64) -> Result<Result<HeirPage, Refusal>, ViewError> {
+        split(self.search_heirs(policy, after))
+    }
+
+    fn search_heirs(&self, policy: &str, after: u64) -> Result<HeirPage, Fail> {
+        self.require_governor()?;
+        let space = records::head(self.view, self.volume)?.space;
+        if !RestrictionSummary::of(self.view, space)?.policies.iter().any(|name| name == policy) {
+            return Ok((None, 0));
+        }
+
+        let layers = seen(self.view, self.volume, None)?;
+        let (page, last) = restrictions::page(self.view, space, after)?;
+        for (dir, restriction) in &page {
+            if restriction.is_erased || !restriction.in_force().any(|each| each.policy == policy) {
+                continue;
+            }
+            if records::inode_if(&layers, self.volume, dir.ino)?.is_some_and(|inode| inode.btime == dir.time) {
+                let path = path_of(self.view, self.volume, &Target { epoch: None, ino: dir.ino, name: None })?;
+                return Ok((Some(if self.may_examine(None, dir.ino)? { path } else { format!("/#{}", dir.ino) }), 0));
+            }
+            if snapshot::above(self.view, self.volume, snapshot::NONE)?.is_some() {
+                return Ok((Some(format!("/.snapshot/*/#{}", dir.ino)), 0));
+            }
+        }
+        Ok((None, if page.is_empty() { 0 } else { last }))
+    }
+
+    fn search_products(&self, cursor: &Bytes) -> Result<Page, Fail> {
+        self.require_governor()?;
+        let live = keys::all_dirents(self.volume);
+        let past = keys::past_dirents(self.volume);
+        let is_past = past.contains(cursor);
+        let mut next = if is_past { Bytes::new() } else { past.start.clone() };
+        let mut range = if is_past { past } else { live };
+        if range.contains(cursor) {
+            range.start = cursor.clone();
+        }
+
+        let layers = seen(self.view, self.volume, None)?;
+        let view: &dyn View = if is_past { self.view } else { &layers };
+        let mut documents = Vec::new();
+        let mut entries = 0;
+        records::scan(view, range, |key, value| {
+            if entries == PAGE_ENTRIES || documents.len() == PAGE_DOCUMENTS {
+                next = Bytes::copy_from_slice(key);
+                return Ok(ControlFlow::Break(()));
+            }
+            entries += 1;
+            documents.extend(Document::parse(key, value, is_past).map_err(|err| records::damaged(key, &err))?);
+            Ok(ControlFlow::Continue(()))
+        })?;
+
+        let mut found = Vec::new();
+        for document in documents {
+            let mut epoch = None;
+            if let Some(death) = document.death {
+                let first = snapshot::above(self.view, self.volume, Epoch(document.born.0.saturating_sub(1)))?;
+                epoch = first.map(|first| first.epoch).filter(|first| first.0 < death.0);
+                let is_live = records::dirent(&layers, self.volume, document.dir, &document.name)?.is_some();
+                if epoch.is_none() || is_live {
+                    continue;
+                }
+            }
+            found.extend(self.product(epoch, document)?);
+        }
+        Ok((found, next))
+    }
+
+    /// `None` for another file that has a document's name.
+    fn product(&self, epoch: Option<Epoch>, document: Document) -> Result<Option<UnreadProduct>, Fail> {
+        let place = self.place(epoch, document.dir)?;
+        let path = path_of(self.view, self.volume, &place.target)?;
+        let (parent, name) = path.rsplit_once('/').unwrap_or_default();
+        let is_staged = parent.ends_with("/.staging");
+        let is_product = if document.name.as_bytes() == MANIFEST {
+            let ledger = place.chain.get(if is_staged { 2 } else { 1 });
+            ledger.is_some_and(|(_, ledger)| ledger.flags().has(Flags::LEDGER))
+        } else {
+            let id = name.strip_prefix("m-").unwrap_or(name);
+            // A name that is not indexed yet may be shown as a number.
+            name.starts_with('#') || id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit())
+        };
+        if !is_product {
+            return Ok(None);
+        }
+
+        let dir = Birth { ino: document.dir, time: place.inode().btime };
+        let governing = self.governing(epoch, dir.ino)?.ok_or(Refusal::NoEntry)?;
+        let mut product = Product { dir, path, governing, ..Product::default() };
+        if !self.may_examine(epoch, document.file)? {
+            product.path = format!("/#{}", dir.ino);
+            product.problem = Some("you may not read it, and do not govern its volume".into());
+        }
+
+        let layers = seen(self.view, self.volume, epoch)?;
+        let file = records::inode(&layers, self.volume, document.file)?;
+        let len = file.size.min(MAX_READ_BYTES);
+        // A publisher writes its manifest before any data.
+        if len == 0 && is_staged {
+            return Ok(None);
+        }
+
+        let mut extents = Vec::new();
+        records::extents(&layers, self.volume, document.file, file.generation, 0, |extent| {
+            if extent.offset >= len {
+                return ControlFlow::Break(());
+            }
+            extents.push(extent);
+            ControlFlow::Continue(())
+        })?;
+
+        let space = records::head(self.view, self.volume)?.space;
+        Ok(Some(UnreadProduct { product, cursor: document.key, space, len, extents }))
+    }
+
+    /// A tenant's governor also searches the volumes that all tenants share.
+    fn require_governor(&self) -> Result<(), Refusal> {
+        if governs(self.subject.user, self.subject.user.tenant) {
+            return Ok(());
+        }
+        let why = "only the roles admin and governance change policies, each in its own tenant".into();
+        Err(Refusal::NotTrusted { why })
+    }
+
+    fn may_examine(&self, epoch: Option<Epoch>, ino: Ino) -> Result<bool, ViewError> {
+        Ok(governs(self.subject.user, self.subject.tenant)
+            || self.inspect_at(epoch, ino)?.is_some_and(|found| found.readable))
+    }
+}
+
+/// The directory entry of a document.
+struct Document {
+    key: Bytes,
+    dir: Ino,
+    name: Name,
+    file: Ino,
+    born: Epoch,
+    /// `None` for a current entry.
+    death: Option<Epoch>,
+}
+
+impl Document {
+    fn parse(key: &[u8], value: &[u8], is_past: bool) -> Result<Option<Document>, codec::CodecError> {
+        let past = if is_past { Some(keys::past_parts(key)?) } else { None };
+        let (dir, rest) = keys::ino_and_rest(past.as_ref().map_or(key, |(original, _)| &original[..]))?;
+        let name = keys::name_rest(rest)?;
+        if !DOCUMENTS.contains(&name) || codec::is_gone(value) {
+            return Ok(None);
+        }
+
+        let (born, Dirent::Inode { ino: file, kind: Kind::File }) = codec::decode_born::<Dirent>(value)? else {
+            return Ok(None);
+        };
+        let name = Name::parse(name.to_vec()).map_err(|_| codec::CodecError::Invalid("name"))?;
+        let death = past.map(|(_, death)| death);
+        Ok(Some(Document { key: Bytes::copy_from_slice(key), dir, name, file, born, death }))
+    }
+}
