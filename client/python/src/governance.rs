@@ -6,7 +6,7 @@ use pyo3::prelude::*;
 use weft_client::fs::Fs;
 use weft_client::governance::{RequestState, Right};
 use weft_dataops::catalog::{Catalog, Search};
-use weft_dataops::governance::{access, inbox, requests};
+use weft_dataops::governance::{access, inbox, lifts, requests};
 
 use crate::connection::Connection;
 use crate::json;
@@ -57,6 +57,14 @@ impl Governance {
 
     fn request(&self, py: Python<'_>, path: &str, reason: &str, duration: Duration) -> PyResult<String> {
         self.0.run(py, async |fs| Ok(json(&requests::create(fs, path, reason, duration).await?)))
+    }
+
+    fn lift(&self, py: Python<'_>, policy: &str, path: &str, reason: &str) -> PyResult<Vec<String>> {
+        self.0.run(py, async |fs| Ok(Vec::from_iter(lifts::lift_at(fs, policy, path, reason).await?.remaining)))
+    }
+
+    fn request_lift(&self, py: Python<'_>, policy: &str, path: &str, reason: &str) -> PyResult<String> {
+        self.0.run(py, async |fs| Ok(json(&inbox::Item::Lift(lifts::request(fs, policy, path, reason).await?))))
     }
 
     fn requests(&self, py: Python<'_>) -> PyResult<String> {

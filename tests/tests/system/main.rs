@@ -47,6 +47,7 @@ mod sites;
 mod slow_disks;
 mod snapshots;
 mod strict_reach;
+mod strict_policies;
 mod tables;
 mod tiers;
 mod tls;

@@ -15,7 +15,7 @@ An expression is made of u:USER, g:GROUP, r:ROLE and p (everyone), with ! (not),
 Mixing & and | needs parentheses. The empty expression '' matches nobody. At most 4,096 bytes and 32 levels.
 
 Examples:
-  weft policy create risk --read 'g:risk & !u:intern' --write r:etl --approvers u:maria
+  weft policy create risk --read 'g:risk & !u:intern' --write r:etl --approvers u:maria --strict
   weft policy attach risk /datasets/loans
   weft policy set risk --read 'g:risk | g:audit' --dry-run";
 
@@ -47,6 +47,9 @@ pub(crate) enum PolicyCommand {
         /// Record what it would deny, and deny nothing
         #[arg(long)]
         audit_only: bool,
+        /// Also govern the releases, runs and endpoints that are derived from its data
+        #[arg(long)]
+        strict: bool,
     },
     /// Change a policy, wherever it is attached
     #[command(after_help = EXPRESSIONS)]
@@ -55,7 +58,7 @@ pub(crate) enum PolicyCommand {
         name: String,
         /// Who may read files and list directories
         #[arg(long, value_name = "EXPR", value_parser = expression)]
-        #[arg(required_unless_present_any = ["write", "approvers", "audit_only", "enforce"])]
+        #[arg(required_unless_present_any = ["write", "approvers", "audit_only", "enforce", "strict", "no_strict"])]
         read: Option<Expr>,
         /// Who may change them
         #[arg(long, value_name = "EXPR", value_parser = expression)]
@@ -69,7 +72,13 @@ pub(crate) enum PolicyCommand {
         /// End audit-only mode
         #[arg(long)]
         enforce: bool,
-        /// Only list who would gain and lose access
+        /// Also govern the releases, runs and endpoints that are derived from its data, including existing ones
+        #[arg(long, conflicts_with = "no_strict")]
+        strict: bool,
+        /// Stop passing it on from its paths. What has inherited it keeps it
+        #[arg(long)]
+        no_strict: bool,
+        /// Only list who would gain and lose access, and with --strict what would inherit the policy
         #[arg(long)]
         dry_run: bool,
     },
@@ -84,6 +93,9 @@ pub(crate) enum PolicyCommand {
     Delete {
         /// The policy's name
         name: String,
+        /// Delete it although directories inherit it. Nobody reads those until a governor lifts it
+        #[arg(long)]
+        force: bool,
     },
     /// Apply a policy to a directory and all that is below it in its volume, which becomes guarded
     #[command(after_help = "Example:\n  weft policy attach risk /datasets/loans")]
@@ -92,6 +104,24 @@ pub(crate) enum PolicyCommand {
         name: String,
         /// A path in the cluster
         path: String,
+        /// Only list the releases, runs and logged models that would inherit it
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Lift an inherited policy from one version, as one of its approvers
+    #[command(after_help = "Example:\n  weft policy lift risk /models/default@3 --reason 'holds no rows'")]
+    Lift {
+        /// The policy's name
+        name: String,
+        /// The version, or the directory of a run or logged model
+        #[arg(value_name = "PATH@VERSION")]
+        path: String,
+        /// Why, for the audit trail
+        #[arg(long, value_name = "TEXT")]
+        reason: String,
+        /// Ask the approvers to lift it
+        #[arg(long)]
+        request: bool,
     },
     /// Remove a policy from a directory
     Detach {
@@ -107,7 +137,7 @@ pub(crate) enum AccessCommand {
     /// Say whether a user may read a path, and which rule decides that
     #[command(after_help = "Example:\n  weft access explain /datasets/loans --user intern")]
     Explain {
-        /// A path in the cluster
+        /// A path in the cluster, or PATH@VERSION
         path: String,
         /// Default: you. Only the roles admin and governance may ask about others
         #[arg(long, value_name = "NAME")]
@@ -119,7 +149,7 @@ pub(crate) enum AccessCommand {
     /// List the users that may read a path
     #[command(after_help = "Example:\n  weft access who-can /datasets/loans --write")]
     WhoCan {
-        /// A path in the cluster
+        /// A path in the cluster, or PATH@VERSION
         path: String,
         /// Ask about writing
         #[arg(long)]
@@ -128,7 +158,7 @@ pub(crate) enum AccessCommand {
     /// Ask a policy's approvers for the right to read
     #[command(after_help = "Example:\n  weft access request /datasets/loans --reason 'default model' --for 14d")]
     Request {
-        /// A path in the cluster
+        /// A path in the cluster, or PATH@VERSION
         path: String,
         /// What you need it for
         #[arg(long, value_name = "TEXT")]
@@ -139,7 +169,7 @@ pub(crate) enum AccessCommand {
     },
     /// List the requests and proposals that you made or may decide
     Requests,
-    /// Grant a request, or move the alias of a proposal
+    /// Grant a request for access or for a lift, or move the alias of a proposal
     Approve {
         /// An id from `weft access requests`
         id: u64,

@@ -124,8 +124,11 @@ pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extens
     let path = text_path_of(&uri);
     let listed = match Catalog::new(fs.clone()).show(&path).await {
         Err(weft_dataops::Error::NotFound(_)) => {
-            let body =
-                html! { p.muted { "This path is not in the catalog." } (request_form(&user, &fs, &path).await?) };
+            let body = html! {
+                p.muted { "This path is not in the catalog." }
+                (super::strict::inherited(&fs, &path, None).await?)
+                (request_form(&user, &fs, &path).await?)
+            };
             return Ok(Page::new("/catalog", &path, body).into_response());
         }
         listed => listed?,
@@ -142,9 +145,13 @@ pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extens
     let dir = if is_release { format!("{path}/@latest") } else { path.clone() };
     let card = if listed.access { preview::render(&fs, format!("{dir}/README.md").as_ref()).await.ok() } else { None };
 
+    let strict = fs.client().strict_policies().await?;
+    let may_inherit = is_release && listed.policies.iter().any(|policy| strict.contains(policy));
+
     let body = html! {
         p.muted { (path) " · " (summary(&listed)) }
         (labels(&listed))
+        @if may_inherit { (super::strict::inherited(&fs, &dir, None).await?) }
         @if listed.access {
             p.row {
                 a.button.primary href=(url("/files", &dir)) { "Browse the files" }

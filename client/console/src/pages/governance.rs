@@ -9,11 +9,12 @@ use axum::response::Redirect;
 use maud::{Markup, html};
 use serde::Deserialize;
 use weft_client::fs::Fs;
-use weft_client::governance::{RequestState, Right};
+use weft_client::governance::{RequestState, Right, governs};
 use weft_client::health::units::millis;
+use weft_dataops::governance::inbox::Item;
 use weft_dataops::governance::{access, audit, inbox, policies};
 
-use super::{filled, proposal};
+use super::{filled, proposal, strict};
 use crate::auth::User;
 use crate::error::Result;
 use crate::layout::{Page, Paging, csrf, empty, hidden, stamp, table, tag, url};
@@ -33,13 +34,16 @@ pub(crate) async fn requests(
     let rows = html! {
         @for item in paging.of(&all) { tr {
             @let request = item.request();
-            @let is_author = request.user == user.session.user;
+            @let is_for_access = matches!(item, Item::Access(_));
             th scope="row" { (request.id) }
             td { (tag(match request.state { "pending" => "warn", "approved" => "good", _ => "" }, request.state)) }
             td { (request.user) }
             td.wrap {
                 @if let Some(proposal) = item.proposal() {
                     (proposal::describe(&fs, proposal).await)
+                } @else if let Item::Lift(lift) = item {
+                    "Lift policy " (request.policy) " from " a href=(url("/files", &request.path)) { (request.path) }
+                    br; span.muted { "inherited from " (lift.input) }
                 } @else {
                     a href=(url("/catalog", &request.path)) { (request.path) }
                     br; span.muted { "all under policy " (request.policy) }
@@ -49,19 +53,19 @@ pub(crate) async fn requests(
             td {
                 @if let Some(end) = &request.expires {
                     "until " (stamp(end))
-                } @else if item.proposal().is_none() {
+                } @else if is_for_access {
                     (millis(u64::from(request.seconds) * 1000))
                 }
             }
             td { form.row method="post" {
                 (csrf(&user.session)) (hidden("id", request.id))
                 @match request.state {
-                    "pending" if item.proposal().map_or(!is_author, |proposal| proposal.may_decide) => {
+                    "pending" if may_decide(item, &user) => {
                         button.primary name="decision" value="Approve" { "Approve" }
                         button name="decision" value="Deny" { "Deny" }
                     }
                     "pending" => button name="decision" value="Revoke" { "Withdraw" },
-                    "approved" if item.proposal().is_none() => button name="decision" value="Revoke" { "Revoke" },
+                    "approved" if is_for_access => button name="decision" value="Revoke" { "Revoke" },
                     _ => {}
                 }
             } }
@@ -78,6 +82,14 @@ pub(crate) async fn requests(
         }
     };
     Ok(Page::new("/requests", "Requests for access", body))
+}
+
+fn may_decide(item: &Item, user: &User) -> bool {
+    match item {
+        Item::Proposal(proposal) => proposal.may_decide,
+        Item::Lift(lift) => lift.may_decide,
+        _ => item.request().user != user.session.user,
+    }
 }
 
 #[derive(Deserialize)]
@@ -128,17 +140,25 @@ async fn readers(fs: &Fs, path: &str) -> Markup {
     }
 }
 
-pub(crate) async fn policies(Extension(fs): Extension<Fs>, Query(paging): Query<Paging>) -> Result {
+pub(crate) async fn policies(
+    Extension(user): Extension<User>,
+    Extension(fs): Extension<Fs>,
+    Query(paging): Query<Paging>,
+) -> Result {
     let all = policies::list(&fs).await?;
+    let strict_names = fs.client().strict_policies().await?;
+    let is_governor = fs.client().governance().await?.caller.is_some_and(|caller| governs(&caller, caller.tenant));
+
     let body = html! {
         @if all.is_empty() {
-            (empty("There are no policies.", "weft policy create NAME --read g:GROUP --write r:ROLE"))
+            (empty("There are no policies.", "weft policy create NAME --read g:GROUP --write r:ROLE --strict"))
         }
         @for policy in paging.of(&all) {
             section.card {
                 h2 {
                     (policy.name) " "
                     (if policy.audit_only { tag("warn", "audit only") } else { tag("good", "enforced") })
+                    @if strict_names.contains(&policy.name) { " " (tag("kind", "strict")) }
                 }
                 dl {
                     @let rules = [("Read", &policy.read), ("Write", &policy.write), ("Approvers", &policy.approvers)];
@@ -155,6 +175,7 @@ pub(crate) async fn policies(Extension(fs): Extension<Fs>, Query(paging): Query<
             }
         }
         (paging.links(all.len(), None))
+        @if is_governor { (strict::policy_form(&user)) }
     };
     Ok(Page::new("/policies", "Policies", body))
 }

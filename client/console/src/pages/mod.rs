@@ -11,6 +11,7 @@ mod proposal;
 pub(crate) mod release;
 mod snippets;
 pub(crate) mod streams;
+pub(crate) mod strict;
 pub(crate) mod tracking;
 pub(crate) mod users;
 pub(crate) mod volumes;

@@ -10,11 +10,11 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use weft_client::fs::Fs;
 use weft_dataops::lineage::{lineage, trace};
-use weft_dataops::release::{Action, Annotation, Details, Event, Kind, Ref, Reference, Release, Releases};
+use weft_dataops::release::{Action, Annotation, Details, Event, Kind, MANIFEST, Ref, Reference, Release, Releases};
 
 use super::snippets::Api;
 use super::tracking::runs_url;
-use super::{LATEST, filled, models, preview, text_path_of};
+use super::{LATEST, filled, models, preview, strict, text_path_of};
 use crate::App;
 use crate::auth::User;
 use crate::chart::{self, Series};
@@ -74,6 +74,13 @@ pub(crate) async fn show(
 
     let Some(shown) = all.iter().find(|release| selection.v.is_none_or(|version| version == release.info.version))
     else {
+        // The list lacks the versions that the user may not read.
+        let name = selection.v.map_or_else(|| format!("@{LATEST}"), |version| version.to_string());
+        if let Err(error) = fs.open(format!("{path}/{name}/{MANIFEST}")).await
+            && error.errno() == rustix::io::Errno::ACCESS.raw_os_error()
+        {
+            return Err(error.into());
+        }
         if let Some(version) = selection.v.or(versions.last().copied()) {
             if versions.contains(&version) {
                 // This gives the denial.
@@ -85,6 +92,7 @@ pub(crate) async fn show(
         return Ok(Page::new(section, &path, html! { (about) (empty("There are no versions.", command)) }));
     };
 
+    let inherited = strict::inherited(&fs, &shown.directory(), Some(&user)).await?;
     let kind = shown.info.kind;
     let shown_details = all_details.iter().find(|each| each.release.info.version == shown.info.version);
     let aliases: BTreeMap<_, _> = aliases.iter().map(|(alias, version)| (alias.as_str(), *version)).collect();
@@ -136,6 +144,7 @@ pub(crate) async fn show(
             }
         }
         @if shown.info.kind == Kind::Report { (report(&releases, shown).await?) }
+        (inherited)
         h2 { "Versions" } (closed)
         div.aliases {
             @for (name, version) in aliases.iter().filter(|(name, _)| **name != LATEST) {

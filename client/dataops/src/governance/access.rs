@@ -3,13 +3,13 @@
 use serde::Serialize;
 use weft_client::fs::Fs;
 use weft_client::governance::{Decision, Governance, Inspection, Principal, Right, TenantId, governs};
+use weft_client::inheritance::Governing;
 use weft_client::{Attr, Cred, Kind};
 use weft_core::access::principal::NOBODY;
 use weft_core::access::{EXECUTE, Object, READ, WRITE, verdict};
 
-use super::{governance, inspect, now_s, time};
+use super::{governance, inspect, now_s, origins, time};
 use crate::error::{Error, Result};
-use crate::path;
 
 /// Whether a user may read or write a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -37,7 +37,7 @@ pub struct Rule {
 
 /// Explains the access of a user, or of the caller. Only governors may ask about others.
 pub async fn explain(fs: &Fs, path: &str, user: Option<&str>, right: Right) -> Result<Explanation> {
-    let path = path::normalize(path)?;
+    let path = origins::resolve(fs, path).await?;
     let known = governance(fs).await?;
     let name = user.unwrap_or(&caller(&known)?.name);
     let (tenant, place) = match inspect(fs, &path).await {
@@ -55,18 +55,22 @@ pub async fn explain(fs: &Fs, path: &str, user: Option<&str>, right: Right) -> R
 
     let user = known.users.iter().find(|user| user.name == name);
     let user = user.ok_or_else(|| Error::NotFound(format!("there is no user {name}: `weft user list` shows them")))?;
-    Ok(judge(&known, tenant, &place, user, right, now_s()))
+    let governing = origins::nearest(fs, &path).await?.governing;
+    Ok(judge(&known, tenant, &place, &governing, user, right, now_s()))
 }
 
 /// The users that may read or write a path, by name. Governors only.
 pub async fn who_can(fs: &Fs, path: &str, right: Right) -> Result<Vec<Explanation>> {
-    let (volume, place) = inspect(fs, &path::normalize(path)?).await?;
+    let path = origins::resolve(fs, path).await?;
+    let (volume, place) = inspect(fs, &path).await?;
+    let governing = origins::nearest(fs, &path).await?.governing;
     let known = governance(fs).await?;
     let tenant = volume.info().tenant;
     let now = now_s();
     require_governor(&known, tenant)?;
 
-    let mut all: Vec<_> = known.users.iter().map(|user| judge(&known, tenant, &place, user, right, now)).collect();
+    let mut all: Vec<_> =
+        known.users.iter().map(|user| judge(&known, tenant, &place, &governing, user, right, now)).collect();
     all.retain(|each| each.allowed);
     all.sort_by(|a, b| a.user.cmp(&b.user));
     Ok(all)
@@ -87,6 +91,7 @@ fn judge(
     known: &Governance,
     tenant: TenantId,
     place: &Inspection,
+    governing: &Governing,
     user: &Principal,
     right: Right,
     now: i64,
@@ -99,13 +104,23 @@ fn judge(
     }
 
     for name in &place.policies {
+        let inherited = governing.inherited.iter().find(|each| each.policy == *name && !each.is_lifted);
+        let is_only_inherited = inherited.is_some() && !governing.attached.contains(name);
+        if is_only_inherited && right == Right::Write {
+            continue;
+        }
+
         // A user that cannot look at the volume does not know its tenant.
         let owner =
             known.rules.policy(name).filter(|_| place.ancestry.is_empty()).map_or(tenant, |policy| policy.tenant);
-        let decision = known.rules.decide(name, owner, user, right, now);
+        let decision = match is_only_inherited {
+            true => known.rules.decide_inherited(name, user, now),
+            false => known.rules.decide(name, owner, user, right, now),
+        };
         let expr = known.rules.policy(name).map(|policy| policy.expr(right));
         let rule = expr.map(|expr| format!("policy {name} has {verb} `{expr}`, and {who} {}", expr.reason(user)));
-        let reason = match (decision, rule) {
+        let mut reason = match (decision, rule) {
+            (Decision::Unknown, _) if is_only_inherited => format!("policy {name} is not defined for {who}"),
             (Decision::Unknown, _) | (_, None) => format!("policy {name} is attached, but not defined for this volume"),
             (Decision::Granted(grant), _) => {
                 format!(
@@ -117,6 +132,9 @@ fn judge(
             (Decision::WouldDeny, Some(rule)) => format!("{rule}; it would deny, but is audit-only"),
             (Decision::Matches | Decision::Denied, Some(rule)) => rule,
         };
+        if let Some(inherited) = inherited {
+            reason = format!("{reason}; the policy is inherited from {}", inherited.input);
+        }
         rules.push(Rule { policy: Some(name.clone()), allows: decision.allows(), reason });
     }
 
@@ -125,6 +143,13 @@ fn judge(
     } else if right == Right::Read && rules.iter().all(|rule| rule.allows) {
         let reason = format!("file permissions {} it", if place.readable { "allow" } else { "deny" });
         rules.push(Rule { policy: None, allows: place.readable, reason });
+    }
+
+    for lifted in governing.inherited.iter().filter(|each| each.is_lifted) {
+        let reason = format!("policy {} was inherited from {}, and has been lifted", lifted.policy, lifted.input);
+        if right == Right::Read {
+            rules.push(Rule { policy: Some(lifted.policy.clone()), allows: true, reason });
+        }
     }
 
     let none = Rule { policy: None, allows: true, reason: "no policy applies, so file permissions decide".into() };

@@ -4,13 +4,17 @@
 pub mod access;
 pub mod audit;
 pub mod below;
+mod derived;
 pub mod inbox;
 pub mod inheritance;
 pub mod junctions;
 pub(crate) mod origins;
+pub mod lifts;
+pub mod origins;
 pub mod policies;
 pub mod proposals;
 pub mod requests;
+pub mod strict;
 pub mod tenants;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -88,7 +88,7 @@ pub async fn show(fs: &Fs, name: &str) -> Result<PolicyInfo> {
     list(fs).await?.into_iter().find(|policy| policy.name == name).ok_or_else(|| missing(name))
 }
 
-fn missing(name: &str) -> Error {
+pub(super) fn missing(name: &str) -> Error {
     Error::NotFound(format!("there is no policy {name}: `weft policy list` shows them"))
 }
 
@@ -138,16 +138,25 @@ async fn attachments(fs: &Fs, preferred: &str, outage: Outage) -> Result<Attachm
     Ok(Attachments { paths, silent })
 }
 
-/// Deletes a policy that is attached nowhere.
+/// Deletes a policy that is attached nowhere, and that nothing inherits.
 pub async fn delete(fs: &Fs, name: &str) -> Result<()> {
+    delete_with(fs, name, false).await
+}
+
+/// As [`delete`]. With `force`, directories may still inherit the policy, and then admit no reader.
+pub async fn delete_with(fs: &Fs, name: &str, force: bool) -> Result<()> {
     if let Some(path) = show(fs, name).await?.paths.first() {
         let remedy = format!("detach it first with `weft policy detach {name} {path}`");
         return Err(Error::Conflict(format!("policy {name} is attached to {path}: {remedy}")));
+    }
+    if !force {
+        super::strict::check_not_inherited(fs, name).await?;
     }
     Ok(fs.client().govern(Change::DeletePolicy { name: name.into() }).await?)
 }
 
 /// Attaches a policy to a directory, and guards its volume. Returns warnings about what it does not cover.
+/// A strict policy also [covers](super::strict::cover) the data that has been derived from there.
 pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
     let path = path::normalize(path)?;
     let dir = fs.locate(&path).await?;
@@ -163,13 +172,14 @@ pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
         Box::pin(super::below::cover(fs, name, false)).await?;
     }
     let of_models = cover_models(fs, name, &path, models).await;
+    let covered = super::strict::after_attaching(fs, name).await?;
     Ok([warnings, of_models].concat())
 }
 
-/// Extends the policy of a run to the logged models that it had `before`, or has now. Returns warnings.
+/// Extends the policy of a run to the logged models that it had `before`, or has now. Returns [warnings.
 async fn cover_models(fs: &Fs, name: &str, run: &str, before: Result<BTreeSet<String>>) -> Vec<String> {
     let mut models = match before {
-        Ok(models) => models,
+        Ok(models, covered].concat()) => models,
         Err(error) => return vec![format!("the logged models of {run} are unknown, and are not covered: {error}")],
     };
     models.extend(logged_models_at(fs, run).await.unwrap_or_default());

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use serde::Serialize;
 use weft_client::fs::Fs;
-use weft_client::governance::{AccessRequest, Change, RequestState, Right};
+use weft_client::governance::{AccessRequest, Change, RequestState};
 
-use super::{access, governance, now_s, policies, time};
+use super::{access, governance, now_s, origins, policies, time};
 use crate::catalog::Catalog;
 use crate::error::{Error, Result};
 use crate::path;
@@ -66,22 +66,26 @@ impl From<AccessRequest> for Request {
     }
 }
 
-/// Asks to read a path. Makes one request for each policy that denies it, and at least one.
+/// Asks to read a path or `PATH@VERSION`. Makes one request for each policy that denies it, and at least one.
 pub async fn create(fs: &Fs, path: &str, reason: &str, duration: Duration) -> Result<Vec<Request>> {
     let path = path::normalize(path)?;
     let known = governance(fs).await?;
     let caller = access::caller(&known)?;
     let seconds = duration.as_secs().try_into().unwrap_or(u32::MAX);
 
+    let dir = origins::resolve(fs, &path).await?;
     // The catalog knows policies below one that already hides the path.
     let mut denying = match Catalog::new(fs.clone()).find(&path).await? {
         Some(listed) => listed.policies,
-        None => policies::nearest(fs, &path, true).await?,
+        None => policies::nearest(fs, &dir, true).await?,
     };
-    denying.retain(|name| {
-        let tenant = known.rules.policy(name).map_or(caller.tenant, |policy| policy.tenant);
-        !known.rules.decide(name, tenant, caller, Right::Read, now_s()).allows()
-    });
+    let denies = |name: &String| !known.rules.decide_inherited(name, caller, now_s()).allows();
+    denying.retain(denies);
+    if denying.is_empty() {
+        // The path of a release stands for its latest version.
+        denying = origins::nearest(fs, &path::join(&dir, "@latest")).await?.governing.strict;
+        denying.retain(denies);
+    }
     if denying.is_empty() {
         let next = "if you cannot read it, its file permissions deny that: ask its owner";
         return Err(Error::Invalid(format!("no policy keeps you from reading {path}; {next}")));

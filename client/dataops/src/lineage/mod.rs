@@ -10,6 +10,7 @@ use weft_client::fs::Fs;
 use weft_core::governance::hints::{Birth, ReleaseIdentity};
 
 use crate::error::{At, Error, Result};
+use crate::governance::origins::{self, Origin};
 use crate::release::whereabouts::{self, KeptFiles};
 use crate::release::{Dependent, Erasure, Git, Info, Input, Kind, Ledger, Ref, Reference, Release, ReleaseId, State};
 
@@ -83,23 +84,57 @@ pub struct Lineage {
     pub erasures: BTreeMap<String, Erasure>,
     /// The name of the cluster.
     pub cluster: String,
+    /// The inherited policies of the releases that have any, by node id.
+    pub inherited: BTreeMap<String, Vec<Origin>>,
 }
 
 /// Follows a release's inputs and environment or, with `downstream`, the releases that name it.
 pub async fn lineage(fs: &Fs, reference: &Reference, downstream: bool) -> Result<Graph> {
-    Ok(trace(fs, reference, downstream).await?.graph)
+    Ok(explore(fs, load(fs, reference).await?, downstream).await?.graph)
 }
 
-/// As [`lineage`], with the details of erasures.
+/// As [`lineage`], with the details of erasures and inherited policies. If the release itself may not be read, the
+/// error names the inputs that it has inherited policies from.
 pub async fn trace(fs: &Fs, reference: &Reference, downstream: bool) -> Result<Lineage> {
-    let mut search = Search::new(fs, load(fs, reference).await?, downstream);
+    let root = match load(fs, reference).await {
+        Err(error) if error.is_denied() => return Err(Box::pin(explain_denial(fs, reference, error)).await),
+        root => root?,
+    };
+
+    let mut found = explore(fs, root, downstream).await?;
+    for node in &found.graph.nodes {
+        if node.version.is_some() && matches!(node.problem, None | Some(DENIED)) {
+            let all = Box::pin(origins::of(fs, &node.location)).await?;
+            if !all.is_empty() {
+                found.inherited.insert(node.id.clone(), all);
+            }
+        }
+    }
+    Ok(found)
+}
+
+async fn explain_denial(fs: &Fs, reference: &Reference, error: Error) -> Error {
+    let all = origins::of(fs, &origins::directory(reference)).await.unwrap_or_default();
+    let causes: Vec<String> = all.iter().filter(|each| !each.lifted).map(Origin::to_string).collect();
+    if causes.is_empty() {
+        return error;
+    }
+    Error::Denied(format!(
+        "permission denied: {reference} {}; ask with `weft access request {reference} --reason TEXT`",
+        causes.join(", and ")
+    ))
+}
+
+async fn explore(fs: &Fs, root: Release, downstream: bool) -> Result<Lineage> {
+    let mut search = Search::new(fs, root, downstream);
     while let Some(release) = search.queue.pop_front() {
         match downstream {
             true => search.add_dependents(&release).await?,
             false => search.add_dependencies(&release).await?,
         }
     }
-    Ok(Lineage { graph: search.graph, erasures: search.erasures, cluster: fs.client().cluster_map().name.clone() })
+    let cluster = fs.client().cluster_map().name.clone();
+    Ok(Lineage { graph: search.graph, erasures: search.erasures, cluster, inherited: BTreeMap::new() })
 }
 
 /// Where a release's inputs and environment are now, for those that are no longer where its manifest says. A release

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use serde_json::{Value, json};
 
-use super::{Graph, Lineage, Node};
+use super::{Graph, Lineage, Node, Origin};
 use crate::release::content::sha256;
 use crate::release::{Erasure, Kind};
 
@@ -16,7 +16,7 @@ const MAX_INDENT: usize = 32;
 impl Lineage {
     /// As [`Graph::tree`].
     pub fn tree(&self) -> String {
-        self.graph.tree_with(&self.erasures)
+        self.graph.tree_with(&self.erasures, &self.inherited)
     }
 
     /// OpenLineage's START and COMPLETE events for each publication, in the namespace `weft://CLUSTER`. The run's id is
@@ -25,12 +25,15 @@ impl Lineage {
         self.graph.run_events(&format!("weft://{}", self.cluster))
     }
 
-    /// The graph as JSON. The node of an erased release also has `erased`.
+    /// The graph as JSON. The node of an erased release also has `erased`, and one with inherited policies `inherited`.
     pub fn json(&self) -> Value {
         let mut graph = json!(self.graph);
         for (nth, node) in self.graph.nodes.iter().enumerate() {
             if let Some(erasure) = self.erasures.get(&node.id) {
                 graph["nodes"][nth]["erased"] = json!(erasure);
+            }
+            if let Some(all) = self.inherited.get(&node.id) {
+                graph["nodes"][nth]["inherited"] = json!(all);
             }
         }
         graph
@@ -40,10 +43,10 @@ impl Lineage {
 impl Graph {
     /// An indented tree. A node that is reached again is not expanded again.
     pub fn tree(&self) -> String {
-        self.tree_with(&BTreeMap::new())
+        self.tree_with(&BTreeMap::new(), &BTreeMap::new())
     }
 
-    fn tree_with(&self, erasures: &BTreeMap<String, Erasure>) -> String {
+    fn tree_with(&self, erasures: &BTreeMap<String, Erasure>, inherited: &BTreeMap<String, Vec<Origin>>) -> String {
         let nodes = self.by_id();
         let mut children: HashMap<&str, Vec<&str>> = HashMap::new();
         for edge in &self.edges {
@@ -58,7 +61,8 @@ impl Graph {
             let indent = "  ".repeat(depth.min(MAX_INDENT));
             let arrow = if self.downstream { "-> " } else { "<- " };
             let first = shown.insert(id);
-            let details = if first { nodes[id].details(erasures.get(id)) } else { "see above".into() };
+            let mut details = if first { nodes[id].details(erasures.get(id)) } else { "see above".into() };
+            details.extend(inherited.get(id).into_iter().flatten().map(|origin| format!(", {origin}")));
             let line = format!("{indent}{}{} ({details})", if depth == 0 { "" } else { arrow }, nodes[id].title());
             out.extend(line.chars().map(|letter| if letter.is_control() { '?' } else { letter }).chain(['\n']));
 
@@ -184,7 +188,12 @@ mod tests {
 
     #[test]
     fn each_release_is_one_run_with_its_inputs() {
-        let of = |cluster: &str| Lineage { graph: diamond(), erasures: BTreeMap::new(), cluster: cluster.into() };
+        let of = |cluster: &str| Lineage {
+            graph: diamond(),
+            erasures: BTreeMap::new(),
+            cluster: cluster.into(),
+            inherited: BTreeMap::new(),
+        };
         let all = of("lab").openlineage();
         assert_eq!([&all[0]["eventType"], &all[1]["eventType"]], ["START", "COMPLETE"]);
         assert_eq!(all[0]["run"], all[1]["run"]);

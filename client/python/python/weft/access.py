@@ -14,6 +14,7 @@ class AccessRequest:
     """A request. Its `state` is `pending`, `approved`, `denied`, `revoked` or `expired`.
 
     One of the `kind` `proposal` asks to point the `alias` of `path` to `version`, and has no policy.
+    One of the `kind` `lift` asks to lift the `policy` that `path` has inherited from `input`.
     """
 
     id: int
@@ -29,6 +30,7 @@ class AccessRequest:
     kind: str = "access"
     alias: str | None = None
     version: int | None = None
+    input: str | None = None
 
 
 @dataclass(frozen=True)
@@ -59,6 +61,14 @@ class Access:
     def request(self, path: Path, reason: str, *, duration: timedelta = timedelta(days=30)) -> AccessRequest:
         """Asks to read a path. If several policies deny that, each gets a request, and `requests` lists the others."""
         return _request(json.loads(self._native.request(self._settings.path(path), reason, duration))[0])
+
+    def lift(self, policy: str, path: Path, reason: str) -> list[str]:
+        """Lifts an inherited policy from `PATH@VERSION`, as its approver. Returns the policies that still govern it."""
+        return self._native.lift(policy, self._settings.path(path), reason)
+
+    def request_lift(self, policy: str, path: Path, reason: str) -> AccessRequest:
+        """Asks the approvers of an inherited policy to lift it from `PATH@VERSION`."""
+        return _request(json.loads(self._native.request_lift(policy, self._settings.path(path), reason)))
 
     def requests(self) -> list[AccessRequest]:
         """The requests that you made, may decide or govern, oldest first."""

@@ -22,9 +22,9 @@ pub(crate) async fn run(fs: &Fs, command: AccessCommand, json: bool) -> Result<(
             show(json, &found, |found| {
                 let may = if found.allowed { "may" } else { "may not" };
                 let verb = if write { "write" } else { "read" };
-                let first = format!("{} {may} {verb} {}: {}", found.user, safe(&path), found.deciding.reason);
+                let first = format!("{} {may} {verb} {}: {}", found.user, safe(&path), safe(&found.deciding.reason));
                 let others = found.rules.iter().filter(|rule| **rule != found.deciding);
-                others.fold(first, |text, rule| format!("{text}\n  also: {}", rule.reason))
+                others.fold(first, |text, rule| format!("{text}\n  also: {}", safe(&rule.reason)))
             })
         }
         AccessCommand::WhoCan { path, write } => {
@@ -75,6 +75,9 @@ fn row(item: &Item) -> [String; 7] {
             format!("version {version}"),
             reason,
         ],
+        None if matches!(item, Item::Lift(_)) => {
+            [id.to_string(), state.into(), user, path, policy, "a lift".into(), reason]
+        }
         None => [
             id.to_string(),
             state.into(),
@@ -88,11 +91,17 @@ fn row(item: &Item) -> [String; 7] {
 }
 
 pub(crate) fn summary(item: &Item) -> String {
-    let Some(Proposal { request, alias, version, .. }) = item.proposal() else { return access_summary(item.request()) };
-    let Request { id, user, path, state, .. } = request;
+    let Request { id, user, path, policy, state, .. } = item.request();
+    let what = match item {
+        Item::Proposal(Proposal { alias, version, .. }) => {
+            format!("proposal of {user} to point {}@{alias} to version {version}", safe(path))
+        }
+        Item::Lift(_) => format!("request of {user} to lift policy {policy} from {}", safe(path)),
+        _ => return access_summary(item.request()),
+    };
     let next =
         if *state == "pending" { format!("; an approver runs `weft access approve {id}`") } else { String::new() };
-    format!("id {id}: {state}: proposal of {user} to point {}@{alias} to version {version}{next}", safe(path))
+    format!("id {id}: {state}: {what}{next}")
 }
 
 fn length(request: &Request) -> String {

@@ -41,6 +41,8 @@ pub(crate) async fn show(
     let artifacts =
         artifacts::render(tracking.fs(), format!("{}/artifacts", tracking.run_path(run.id)).as_ref()).await?;
 
+    let inherited = crate::pages::strict::inherited(tracking.fs(), &tracking.run_path(run.id), Some(&user)).await?;
+
     let tags = run.tags.iter().filter(|(key, _)| ![NAME_TAG, NOTE_TAG, PARENT_TAG].contains(&key.as_str()));
     let body = html! {
         p.crumbs {
@@ -49,6 +51,7 @@ pub(crate) async fn show(
         }
         (edit::forms(&user, &run))
         div.halves { (overview(&run)) (models) }
+        (inherited)
         (description(&run.tags))
         div.halves {
             (pairs("Metrics", run.metrics.iter().map(|(key, point)| (key, number(point.value.0)))))

@@ -1,0 +1,149 @@
+//! Making a policy strict, and applying it to the derived data that exists already.
+
+use std::collections::BTreeSet;
+
+use futures::future::{BoxFuture, join_all};
+use serde::Serialize;
+use weft_client::fs::Fs;
+use weft_client::governance::{Change, PolicyUpdate};
+use weft_client::inheritance::Inherited;
+use weft_client::site;
+use weft_core::governance::hints::Birth;
+
+use super::derived;
+use crate::error::{Error, Result};
+use crate::path;
+
+const CONCURRENCY: usize = 16;
+
+/// The releases, runs and logged models that inherit a policy, and did not before.
+#[derive(Clone, Debug, Default, Serialize)]
+#[non_exhaustive]
+pub struct Coverage {
+    /// Inputs come before their results.
+    pub covered: Vec<Covered>,
+    /// Everything that could not be examined or restricted, each with the cause.
+    pub problems: Vec<String>,
+}
+
+/// A release, run or logged model that is derived from governed data.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct Covered {
+    /// `PATH@VERSION`, or a directory.
+    pub path: String,
+    /// The input that the policy comes from.
+    pub input: String,
+    #[serde(skip)]
+    pub(super) volume: site::Volume,
+    #[serde(skip)]
+    pub(super) dir: Birth,
+}
+
+impl Coverage {
+    /// Fails if there are problems, and names them.
+    pub fn check(&self) -> Result<()> {
+        if self.problems.is_empty() {
+            return Ok(());
+        }
+        Err(Error::Conflict(format!(
+            "derived data may be left open. Mend these, and repeat the command: {}",
+            self.problems.join("; ")
+        )))
+    }
+}
+
+/// Creates or changes a policy. With `strict`, also sets that attribute, and [covers](cover) what exists.
+pub async fn set(fs: &Fs, name: &str, create: bool, update: PolicyUpdate, strict: Option<bool>) -> Result<Coverage> {
+    let client = fs.client();
+    let changes_mode = match strict {
+        Some(true) => require_level(fs).await.map(|()| true)?,
+        Some(false) => is_strict(fs, name).await?,
+        None => false,
+    };
+
+    let is_strict = strict == Some(true);
+    client.govern(Change::SetPolicy { name: name.into(), create, update }).await?;
+    if changes_mode {
+        client.govern(Change::SetStrict { policy: name.into(), is_strict }).await?;
+    }
+    if is_strict { cover(fs, name).await } else { Ok(Coverage::default()) }
+}
+
+/// False also if the caller sees no such policy.
+pub async fn is_strict(fs: &Fs, name: &str) -> Result<bool> {
+    Ok(fs.client().strict_policies().await?.iter().any(|each| each == name))
+}
+
+/// What [`cover`] would do; with `attaching`, once the policy is attached at that path too.
+pub async fn plan(fs: &Fs, name: &str, attaching: Option<&str>) -> Result<Coverage> {
+    require_level(fs).await?;
+    let attaching = match attaching {
+        Some(given) => Some(path::canonicalize(fs, &path::normalize(given)?).await?),
+        None => None,
+    };
+    derived::find(fs, name, attaching).await
+}
+
+/// Lets everything that is derived from a policy's data inherit it. It goes on after a problem, and can be repeated.
+pub fn cover<'a>(fs: &'a Fs, name: &'a str) -> BoxFuture<'a, Result<Coverage>> {
+    Box::pin(async move {
+        let mut done = Coverage::default();
+        let mut tried = BTreeSet::new();
+        // Until a result is restricted, others can be derived from it. So the last search must find nothing new.
+        loop {
+            let mut found = derived::find(fs, name, None).await?;
+            found.covered.retain(|each| tried.insert((each.volume.id, each.dir)));
+            if found.covered.is_empty() {
+                done.problems.extend(found.problems);
+                return Ok(done);
+            }
+
+            for some in found.covered.chunks(CONCURRENCY) {
+                let mut requests = Vec::new();
+                for each in some {
+                    let inherited = Inherited::new(name, &each.input);
+                    requests.push(fs.client().cover(fs.cred(), &each.volume, each.dir, inherited));
+                }
+
+                let results = join_all(requests).await;
+                for (each, result) in some.iter().zip(results) {
+                    match result {
+                        Ok(()) => done.covered.push(each.clone()),
+                        Err(error) => done.problems.push(format!("{} was not restricted: {error}", each.path)),
+                    }
+                }
+            }
+        }
+    })
+}
+
+/// Covers what exists, if the policy is strict. Returns a warning for each directory that now inherits it.
+pub(super) async fn after_attaching(fs: &Fs, name: &str) -> Result<Vec<String>> {
+    if !is_strict(fs, name).await? {
+        return Ok(Vec::new());
+    }
+
+    let done = cover(fs, name).await?;
+    done.check().map_err(|error| Error::Conflict(format!("policy {name} is attached, but {error}")))?;
+    Ok(done.covered.iter().map(|each| format!("{} now inherits it from {}", each.path, each.input)).collect())
+}
+
+/// Fails if a directory inherits the policy.
+pub(super) async fn check_not_inherited(fs: &Fs, name: &str) -> Result<()> {
+    for volume in derived::volumes(fs).await? {
+        if let Some(path) = fs.client().find_heir(fs.cred(), &volume, name).await? {
+            return Err(Error::Conflict(format!(
+                "{path} in volume {} inherits policy {name}: lift it with `weft policy lift`, or add --force. Then \
+                 nobody reads what inherits it, until a governor lifts it or creates a policy of that name",
+                volume.name
+            )));
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn require_level(fs: &Fs) -> Result<()> {
+    let why = "strict policies need feature level 12: upgrade all nodes, and run `weft cluster upgrade`";
+    fs.client().lift_requests().await?.map(drop).ok_or_else(|| Error::Invalid(why.into()))
+}

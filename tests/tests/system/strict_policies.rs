@@ -1,0 +1,50 @@
+//! Making a policy strict, and lifting it.
+
+use weft_tests::{Cluster, Shell};
+
+fn user(admin: &Shell, name: &str, options: &str) -> Shell {
+    admin.run(&format!("weft user add {name} {options} --out {name}"));
+    admin.clone().with("WEFT_CREDENTIAL", admin.directory.join(name))
+}
+
+#[test]
+fn a_denied_governor_covers_what_exists_and_an_approver_lifts_it() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let maria = user(&admin, "maria", "--role governance");
+    let olga = user(&admin, "olga", "");
+    // The model's manifest is too long to be stored inline.
+    admin.run(
+        "weft volume create v; mkdir d; seq 60 | split -l 1 - d/; echo x >f; weft dataset publish f /v/loans
+        weft policy create risk --read u:admin --write u:admin --approvers u:olga; weft policy attach risk /v/loans
+        weft model publish d /m --input /v/loans@1; weft report publish f /r --input /m@1; weft model publish f /m",
+    );
+
+    let plan = maria.json("weft policy set risk --strict --dry-run --json");
+    let paths: Vec<_> = plan["covered"].as_array().unwrap().iter().map(|each| each["path"].as_str().unwrap()).collect();
+    assert_eq!(paths, ["/m@1", "/r@1"]);
+    olga.run("weft cat /r/1/f");
+
+    assert_eq!(maria.json("weft policy set risk --strict --json")["covered"], plan["covered"]);
+    olga.fails("weft cat /r/1/f", "denied");
+    olga.run("weft cat /m/2/f");
+    olga.fails("weft lineage /r@1", "inherits policy risk from /m@1");
+    assert!(olga.run("weft access explain /m@1").contains("inherited from /v/loans@1"));
+
+    maria.run("weft access request /r@1 --reason review");
+    olga.run("weft access approve 1");
+    maria.run("weft cat /r/1/f");
+
+    maria.fails("weft policy lift risk /m@1 --reason x", "only the approvers");
+    admin.run("weft policy lift risk /m@1 --request --reason a; weft policy lift risk /m@1 --request --reason b");
+    admin.fails("weft access approve 3", "never decided by its author");
+    olga.fails("weft access approve 2", "revoked already");
+    olga.run("weft access approve 3; weft policy lift risk /m@1 --reason again");
+    maria.run("weft policy set risk --strict");
+    olga.run("weft cat /m/1/aa");
+    assert_eq!(maria.run("weft audit | grep -c policy-lifted"), "1");
+
+    maria.fails("weft policy detach risk /v/loans; weft policy delete risk", "inherits policy risk");
+    maria.run("weft policy delete risk --force; weft policy lift risk /r@1 --reason over");
+    olga.run("weft cat /r/1/f");
+}
