@@ -455,6 +455,7 @@ fn a_reversal_keeps_unsent_policies(home: &Shell, away: &Shell) {
 fn the_guides_run() {
     for guide in [
         include_str!("../../../docs/guide/governance.md"),
+        include_str!("../../../docs/guide/strict.md"),
         include_str!("../../../docs/guide/tenants.md"),
         include_str!("../../../docs/guide/approvals.md"),
     ] {
