@@ -73,9 +73,28 @@ pub(crate) fn govern<'a>(
 }
 
 async fn change(leader: &ClusterLeader, group: &Group, by: PrincipalId, change: Change) -> Result<(), Refusal> {
+    check_request(group, by, &change)?;
     match change.is_frequent() {
         true => leader.propose(group, SiteCommand::Govern { by, change }).await.map(drop),
         false => propose_and_distribute(leader, group, SiteCommand::Govern { by, change }).await,
+    }
+}
+
+/// Below feature level 12, the state machine would change a pending request under its number.
+fn check_request(group: &Group, by: PrincipalId, change: &Change) -> Result<(), Refusal> {
+    let Change::Request { policy, path, reason, seconds } = change else { return Ok(()) };
+    if group.level()? >= FeatureLevel::REFERENCES {
+        return Ok(());
+    }
+
+    let mut pending = group.read_local(|view| requests::list(view, &Rules::default(), None))?;
+    pending.retain(|old| old.user == by && old.policy == *policy && old.state == requests::RequestState::Pending);
+    match pending.iter().find(|old| !old.has_terms(path, reason, *seconds)).map(|old| old.id) {
+        Some(id) => {
+            let why = format!("your request {id} is pending: withdraw it first, with `weft access revoke {id}`");
+            Err(Refusal::InUse { why })
+        }
+        None => Ok(()),
     }
 }
 

@@ -78,7 +78,11 @@ impl Proposal {
         // In any other case the cluster refuses, and says why.
         if state == RequestState::Approved && self.may_decide && self.request.state == RequestState::Pending.name() {
             self.compare(fs).await?;
-            Releases::at(fs.clone(), path).await?.alias(path, &self.alias, Some(self.version), None).await?;
+            // Its author may have withdrawn or replaced it since it was listed.
+            let is_open = |now: &Proposal| now.request.id == *id && now.request.state == self.request.state;
+            if list(fs).await?.iter().any(is_open) {
+                Releases::at(fs.clone(), path).await?.alias(path, &self.alias, Some(self.version), None).await?;
+            }
         }
         fs.client().govern(Change::DecideProposal { id: *id, state }).await?;
 

@@ -4,6 +4,8 @@ use super::change::{Context, invalid, refused};
 use super::{Grant, Rules, governs};
 use crate::access::principal::Principal;
 use crate::ids::{PrincipalId, TenantId};
+use crate::level::FeatureLevel;
+use crate::machine::has_level;
 use crate::namespace::fail::Fail;
 use crate::site::numbers;
 use crate::site::records::{get, table};
@@ -83,6 +85,11 @@ impl AccessRequest {
         user.id != self.user && policy.is_some_and(|policy| policy.approvers.matches(user))
     }
 
+    /// Whether it asks for exactly this.
+    pub fn has_terms(&self, path: &str, reason: &str, seconds: u32) -> bool {
+        self.path == path && self.reason == reason && self.seconds == seconds
+    }
+
     fn is_shown_to(&self, user: &Principal, rules: &Rules) -> bool {
         user.id == self.user || governs(user, self.tenant) || self.is_decided_by(user, rules)
     }
@@ -98,7 +105,8 @@ pub fn list(view: &dyn View, rules: &Rules, user: Option<&Principal>) -> Result<
     Ok(all)
 }
 
-/// A user has at most one pending request for each policy, so asking again changes that one.
+/// A user has at most one pending request for each policy, so asking for something else withdraws that one. A number
+/// never comes to mean other terms, because an approver may have read them.
 pub(super) fn create(
     cx: &mut Context<'_, '_>,
     policy: &str,
@@ -116,7 +124,11 @@ pub(super) fn create(
     let all = list(cx.out, &cx.rules, None)?;
     let pending: Vec<_> = all.iter().filter(|old| old.user == user.id && old.state == RequestState::Pending).collect();
     let id = match pending.iter().find(|old| old.policy == policy) {
-        Some(old) => old.id,
+        Some(old) if old.has_terms(path, reason, seconds) || !has_level(cx.out, FeatureLevel::REFERENCES)? => old.id,
+        Some(old) => {
+            set_state(cx, AccessRequest { decided_by: user.name.clone(), ..(*old).clone() }, RequestState::Revoked)?;
+            cx.counters.last_request + 1
+        }
         None if pending.len() >= MAX_PENDING_PER_USER => {
             return Err(invalid(format!("you have {MAX_PENDING_PER_USER} pending requests: revoke some")));
         }

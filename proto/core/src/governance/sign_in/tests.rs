@@ -358,6 +358,23 @@ fn a_clock_that_is_ahead_removes_no_key_or_token() {
 }
 
 #[test]
+fn a_request_with_other_terms_gets_another_number() {
+    let mut cluster = Cluster::new();
+    let policy = Change::SetPolicy { name: "p".into(), create: true, update: PolicyUpdate::default() };
+    cluster.govern(ADMIN, policy).unwrap();
+    let ada = cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap().id;
+    for seconds in [600, 600, 9000] {
+        let request = Change::Request { policy: "p".into(), path: "/".into(), reason: "work".into(), seconds };
+        cluster.govern(ada, request).unwrap();
+    }
+
+    assert!(cluster.govern(ADMIN, Change::Decide { id: 1, state: RequestState::Approved }).is_err());
+    let all = requests::list(&cluster.records, &governance::Rules::default(), None).unwrap();
+    let found: Vec<_> = all.iter().map(|each| (each.id, each.seconds, each.state)).collect();
+    assert_eq!(found, [(1, 600, RequestState::Revoked), (2, 9000, RequestState::Pending)]);
+}
+
+#[test]
 fn rights_from_the_future_keep_their_length_and_start_at_the_correction() {
     let mut cluster = Cluster::new();
     cluster.issue(1, KeyTerms { expires: Some(9000), ..KeyTerms::default() }).unwrap();
