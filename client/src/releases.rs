@@ -11,7 +11,7 @@ use weft_core::governance::hints::{Birth, ReleaseIdentity};
 use weft_core::governance::holds::PinId;
 pub use weft_core::governance::proposals::{AliasMove, Proposal};
 pub use weft_core::governance::protection::Protection;
-use weft_core::governance::{Expr, GovernAnswer, GovernAsk, VolumeAsk};
+use weft_core::governance::{Expr, GovernAnswer, GovernAsk, Inspection, VolumeAsk};
 use weft_core::ids::Ino;
 use weft_core::name::Name;
 pub use weft_core::namespace::snapshot::PinUsage;
@@ -132,6 +132,44 @@ impl Volume {
             Ok(GovernAnswer::Protections(all)) => Ok(all),
             Ok(_) => Err(unexpected()),
             Err(error) if is_too_new(&error) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The protected aliases of this volume that lead to another version than in `former`, which it has replaced: the
+    /// path of each in the volume, and its change in words. `None` if it has some, and they cannot be compared.
+    ///
+    /// # Errors
+    /// EACCES unless the caller governs the volume.
+    pub async fn moved_aliases(&self, former: Option<&Volume>) -> Result<Option<Vec<(String, String)>>> {
+        let map = self.client.refresh_map().await?;
+        let slot = map.volume(self.id()).map_or(self.info().slot, |volume| volume.slot);
+        let protections = match self.client.ask(GovernAsk::Protections { slot, path: None }).await {
+            Ok(GovernAnswer::Protections(all)) => all,
+            Ok(_) => return Err(unexpected()),
+            Err(error) if is_too_new(&error) => Vec::new(),
+            Err(error) => return Err(error),
+        };
+        if protections.is_empty() {
+            return Ok(Some(Vec::new()));
+        }
+
+        let Some(former) = former else { return Ok(None) };
+        match self.ask(&Cred::root(), VolumeAsk::MovedAliases { former: former.id(), protections }).await {
+            Ok(GovernAnswer::MovedAliases(moved)) => Ok(Some(moved)),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// As [`Volume::inspect`], for up to 1,024 versions, each by its directory of releases and its number. Nodes before
+    /// feature level 12 find none.
+    pub async fn inspect_versions(&self, cred: &Cred, versions: &[(Ino, u64)]) -> Result<Vec<Option<Inspection>>> {
+        match self.ask(cred, VolumeAsk::InspectVersions { user: None, versions: versions.to_vec() }).await {
+            Ok(GovernAnswer::Inspections(all)) => Ok(all),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(vec![None; versions.len()]),
             Err(error) => Err(error),
         }
     }

@@ -11,6 +11,7 @@ use crate::catalog::Catalog;
 use crate::error::Result;
 use crate::governance::tenants;
 
+const ALIASES_UNKNOWN: &str = "protected aliases may have moved";
 const QUOTAS_KEPT: &str = "the new contents exceed the previous quota, so they keep their own";
 
 /// A promotion or rollback that has taken effect.
@@ -74,7 +75,29 @@ async fn complete(fs: &Fs, promotion: Promotion, mut notes: Vec<String>) -> Resu
 
     let refreshed = refresh_catalog(fs, &promotion.volume).await;
     notes.extend(noted(&promotion, refreshed, "the catalog may be out of date")?);
+
+    let moved = Box::pin(moved_aliases(fs, &promotion.volume)).await;
+    notes.extend(noted(&promotion, moved, ALIASES_UNKNOWN)?);
     Ok(Promoted { promotion, notes })
+}
+
+async fn moved_aliases(fs: &Fs, volume: &Volume) -> Result<Vec<String>> {
+    let client = fs.client();
+    // Only a cluster with users has protections.
+    if !client.is_authenticated() {
+        return Ok(Vec::new());
+    }
+
+    let unfinished = client.unfinished_promotions().await?.into_iter().find(|each| each.volume == volume.id());
+    let former = match unfinished {
+        Some(promotion) => Some(client.volume(&promotion.kept).await?),
+        None => None,
+    };
+    let Some(moved) = volume.moved_aliases(former.as_ref()).await? else { return Ok(vec![ALIASES_UNKNOWN.into()]) };
+
+    let name = &volume.info().name;
+    let notes = moved.iter().map(|(path, how)| format!("warning: the protected alias {name}:{path} has moved {how}"));
+    Ok(notes.collect())
 }
 
 async fn refresh_catalog(fs: &Fs, volume: &Volume) -> Result<Vec<String>> {

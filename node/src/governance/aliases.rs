@@ -6,8 +6,8 @@ use weft_core::entry::Cred;
 use weft_core::governance::audit::action;
 use weft_core::governance::holds::PinId;
 use weft_core::governance::protection::{Protection, ProtectionUpdate};
-use weft_core::governance::{Change, Expr, GovernAnswer, GovernAsk};
-use weft_core::ids::{Ino, SlotId};
+use weft_core::governance::{Change, Expr, GovernAnswer, GovernAsk, governs};
+use weft_core::ids::{Ino, SlotId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::name::Name;
 use weft_core::namespace::op::Op;
@@ -123,6 +123,21 @@ impl Request<'_> {
         let ledger = self.changeable_ledger(group, cred, dir).await?;
         let update = ProtectionUpdate::new(self.volume, ledger.path, alias, approvers, owns(cred, ledger.owner));
         self.enforcer.reporter.change(Change::Protect { by: self.user.id, update }).await
+    }
+
+    pub(super) async fn moved_aliases(
+        &self,
+        group: &Group,
+        former: VolumeId,
+        protections: &[Protection],
+    ) -> Result<GovernAnswer, Refusal> {
+        self.await_map().await;
+        if !governs(self.user, self.tenant()) || !governs(self.user, self.for_volume(former).tenant()) {
+            return Err(Refusal::Denied);
+        }
+
+        let moved = group.read(|view| guard::moved_aliases(view, self.volume, former, protections)).await?;
+        Ok(GovernAnswer::MovedAliases(moved))
     }
 
     pub(super) async fn protections_of(&self, ledger: &LedgerFacts) -> Result<Vec<Protection>, Refusal> {

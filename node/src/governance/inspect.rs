@@ -20,7 +20,7 @@ use super::{Enforcer, Request};
 use crate::meta::Group;
 
 /// The most inodes of one request.
-const MAX_INSPECTED: usize = 1024;
+pub(super) const MAX_INSPECTED: usize = 1024;
 
 impl Enforcer {
     /// The leader of the system group asks this before it deletes or replaces a volume.
@@ -47,6 +47,13 @@ impl Enforcer {
             }
             VolumeAsk::FindJunctions(slots) => {
                 group.read(|view| guard::Junctions::in_volume(view, volume, &slots)).await.map(GovernAnswer::Junctions)
+            }
+            VolumeAsk::MovedAliases { former, protections } => {
+                let compare = |view: &dyn View| guard::moved_aliases(view, volume, former, &protections);
+                group.read(compare).await.map(GovernAnswer::MovedAliases)
+            }
+            VolumeAsk::InspectVersions { user: Some(user), versions } => {
+                self.inspect_versions_for(group, volume, &user, &versions).await
             }
             _ => Err(Refusal::NotServed { what: "governance, to a node".into() }),
         }
@@ -152,6 +159,8 @@ impl Request<'_> {
                 let ledger = self.ledger(group, cred, dir).await?.ok_or(Refusal::NoEntry)?;
                 self.protections_of(&ledger).await.map(GovernAnswer::Protections)
             }
+            VolumeAsk::MovedAliases { former, protections } => self.moved_aliases(group, former, &protections).await,
+            VolumeAsk::InspectVersions { versions, .. } => self.inspect_versions(group, cred, &versions).await,
             VolumeAsk::Proposed(dir) => {
                 let (slot, _) = self.readable(group, cred, dir).await?;
                 let ledger = self.ledger(group, cred, dir).await?.ok_or(Refusal::NoEntry)?;

@@ -154,7 +154,11 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
                 };
                 change(leader, group, PrincipalId(0), Change::Record(vec![event.bounded()])).await?;
             }
-            catalog::page(view, &leader.map(), caller.as_ref(), after).map(GovernAnswer::Entries)
+            let mut page = catalog::page(view, &leader.map(), caller.as_ref(), after).map_err(failed)?;
+            if let Some(user) = &caller {
+                super::catalog::redact(leader, user, &mut page).await;
+            }
+            Ok(GovernAnswer::Entries(page))
         }
         GovernAsk::AuditFrom { changes, from } => {
             let page = audit::page_from(view, caller.as_ref(), changes, from);

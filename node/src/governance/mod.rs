@@ -4,6 +4,7 @@
 mod aliases;
 mod attach;
 mod below;
+mod catalog;
 mod confine;
 mod dependents;
 mod enforce;

@@ -12,6 +12,7 @@ pub(crate) mod findings;
 mod group_loads;
 pub mod heartbeat;
 pub mod lead;
+mod moved_aliases;
 mod new_groups;
 mod numbers;
 mod planner;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use weft_core::governance::{GovernAnswer, VolumeAsk};
-use weft_core::ids::{GroupId, TenantId, VolumeId};
+use weft_core::ids::{GroupId, PrincipalId, TenantId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::namespace::inode::SlotRef;
 use weft_core::refusal::Refusal;
@@ -17,6 +17,7 @@ use weft_proto::pb::meta_client::MetaClient;
 use weft_proto::{pb, status};
 
 use super::lead::{Act, ClusterLeader};
+use super::moved_aliases;
 use super::query::guard;
 use super::releases::{self, Fate};
 use super::service::ruled;
@@ -67,6 +68,7 @@ pub(super) fn promote<'a>(
         let is_new = volume.name != name;
         let event = Box::new(leader.event_of(group, by, &act)?);
         let swap = PromotionCommand::Swap { volume: volume.id, name, is_resumable: request.resumable, event };
+        leader.promoters.lock().await.insert(volume.id, by);
         leader.propose(group, command(swap)).await?;
         if is_new {
             leader.log(by, &act);
@@ -204,8 +206,18 @@ async fn fence(leader: &ClusterLeader, group: &Group, promotion: Promotion, limi
         kept_quotas = send(leader, volume.group, request, limit).await?.kept_quotas;
     }
 
+    // The request and the background task both get here.
+    let mut promoters = leader.promoters.lock().await;
+    if group.read_local(|view| promotion::of(view, promotion.promoted))? != Some(promotion) {
+        return Ok(());
+    }
+    let by = promoters.get(&promotion.promoted).copied().unwrap_or(PrincipalId(0));
+    Box::pin(moved_aliases::record(leader, group, promotion, by)).await?;
+
     let fenced = PromotionCommand::Fenced { volume: promotion.promoted, map_version, kept_quotas };
-    leader.propose(group, command(fenced)).await.map(drop)
+    leader.propose(group, command(fenced)).await?;
+    promoters.remove(&promotion.promoted);
+    Ok(())
 }
 
 /// Fences a volume that has just been deleted. That deletion has succeeded, so a group that is too slow is no error.

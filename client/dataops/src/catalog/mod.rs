@@ -19,12 +19,13 @@ use weft_client::site::ROOT_VOLUME;
 use weft_client::{Kind, Refusal};
 
 pub use self::columns::{Column, csv_rows};
+use self::describe::Description;
 use self::revise::Revision;
 pub use self::search::Search;
-use self::stored::{Directory, Document, Source, Stored, VersionId, follow};
+use self::stored::{Directory, Document, Source, Stored, VersionId, Visibility, follow};
 pub use self::text::decode as decode_text;
 use crate::error::{At, Error, Result, optional};
-use crate::governance::inspect_all;
+use crate::governance::{INSPECTED, inspect_all};
 use crate::path;
 use crate::release::Ledger;
 
@@ -96,7 +97,8 @@ impl Catalog {
             return Err(Error::Invalid(format!("{path} is a file or in a snapshot: only directories are listed")));
         }
 
-        let (mut entry, mut warnings) = describe::describe(&self.fs, &path, newest.unwrap_or(u64::MAX)).await?;
+        let Description { mut entry, mut warnings, has_evident_headers } =
+            describe::describe(&self.fs, &path, newest.unwrap_or(u64::MAX)).await?;
         let directory = Directory::of(&self.fs, &dir.volume, dir.found.ino).await?;
         let version = match entry.versions.last() {
             Some(newest) => Some(VersionId::of(&Ledger::open(&self.fs, &path).await?, *newest).await?),
@@ -105,7 +107,8 @@ impl Catalog {
         let source = Some(Source { volume: dir.volume.id().0, version });
 
         let encode = |entry: &Entry| {
-            serde_json::to_string(&Document { entry: entry.clone(), directory, source }).expect("the keys are strings")
+            let document = Document { entry: entry.clone(), directory, source, has_evident_headers };
+            serde_json::to_string(&document).expect("the keys are strings")
         };
         let all = entry.columns.len();
         while encode(&entry).len() > MAX_DOCUMENT && !entry.columns.is_empty() {
@@ -171,7 +174,10 @@ impl Catalog {
         let mut found = Vec::new();
         // Entries of deleted directories drop out, so one round may not fill the list.
         while found.len() < limit && ranked.len() > 0 {
-            found.extend(self.listed(ranked.by_ref().take(limit - found.len()).collect()).await?);
+            let mut listed = self.listed(ranked.by_ref().take(limit - found.len()).collect()).await?;
+            // A match must not reveal a column that is withheld.
+            listed.retain(|each| each.access || !search.rank(vec![((), each.entry.clone())]).is_empty());
+            found.extend(listed);
         }
         Ok(found)
     }
@@ -291,21 +297,39 @@ impl Catalog {
         }
     }
 
-    /// Adds the caller's access, and drops the entries whose directory is gone.
-    async fn listed(&self, entries: Vec<(EntryId, Entry)>) -> Result<Vec<Listed>> {
+    /// Adds the caller's access to what each entry describes, and drops the entries whose directory is gone.
+    async fn listed(&self, entries: Vec<(Visibility, Entry)>) -> Result<Vec<Listed>> {
         let mut slots = BTreeMap::<_, Vec<_>>::new();
-        entries.iter().for_each(|((slot, ino), _)| slots.entry(*slot).or_default().push(*ino));
-
-        let mut found = BTreeMap::new();
-        for (slot, inos) in slots {
-            let Some(volume) = self.volume(slot).await? else { continue };
-            found.extend(inos.iter().map(|ino| (slot, *ino)).zip(inspect_all(&self.fs, &volume, &inos).await?));
+        for (Visibility { id: (slot, dir), .. }, entry) in &entries {
+            slots.entry(*slot).or_default().push((*dir, entry.versions.last().copied().unwrap_or(0)));
         }
 
-        let listed = |(id, entry)| {
-            found.remove(&id).flatten().map(|dir| Listed { entry, access: dir.readable, policies: dir.policies })
-        };
-        Ok(entries.into_iter().filter_map(listed).collect())
+        let mut found = BTreeMap::new();
+        for (slot, mut described) in slots {
+            let Some(volume) = self.volume(slot).await? else { continue };
+            let dirs: Vec<_> = described.iter().map(|(dir, _)| *dir).collect();
+            let inspections = inspect_all(&self.fs, &volume, &dirs).await?;
+            found.extend(dirs.iter().map(|dir| (slot, *dir)).zip(inspections));
+
+            // A version may have policies that its path lacks.
+            described.retain(|(_, version)| *version != 0);
+            for some in described.chunks(INSPECTED) {
+                let inspections = volume.inspect_versions(self.fs.cred(), some).await?;
+                let versions = some.iter().map(|(dir, _)| (slot, *dir)).zip(inspections);
+                found.extend(versions.filter(|(_, inspection)| inspection.is_some()));
+            }
+        }
+
+        let mut listed = Vec::new();
+        for (visibility, mut entry) in entries {
+            let Some(Some(data)) = found.remove(&visibility.id) else { continue };
+            // The servers do this for policies, but not for file permissions.
+            if !data.readable && !visibility.has_evident_headers {
+                entry.columns.retain(|column| column.kind.is_some());
+            }
+            listed.push(Listed { entry, access: data.readable, policies: data.policies });
+        }
+        Ok(listed)
     }
 }
 

@@ -26,7 +26,7 @@ use weft_client::{Ino, Volume};
 use crate::error::{At, Error, Result};
 
 /// The most inodes of one `inspect` request.
-const INSPECTED: usize = 1024;
+pub(crate) const INSPECTED: usize = 1024;
 
 async fn governance(fs: &Fs) -> Result<Governance> {
     Ok(fs.client().governance().await?)

@@ -134,6 +134,8 @@ code_enum!(VolumeAsk {
     162 => Products(cursor),
     163 => Cover { dir, inherited },
     164 => FindHeir { policy, after },
+    110 => MovedAliases { former, protections },
+    111 => InspectVersions { user, versions },
 });
 code_enum!(GovernAnswer {
     1 => Done,
@@ -166,6 +168,7 @@ code_enum!(GovernAnswer {
     161 => LiftRequests(requests),
     162 => Products { list, next },
     164 => Heir { path, next },
+    110 => MovedAliases(all),
 });
 code_struct!(Governing { attached, inherited, strict, is_erased });
 code_struct!(Inherited { policy, input, is_lifted });

@@ -132,6 +132,12 @@ pub enum VolumeAsk {
     BindRoot { policy: String, user: String, map_version: u64 },
     /// `Volumes`: those that its junctions lead to. Nodes only.
     NestedVolumes { map_version: u64 },
+    /// `MovedAliases`; see [`crate::access::guard::moved_aliases`]. For nodes and governors. Nodes before feature level
+    /// 12 lack it.
+    MovedAliases { former: VolumeId, protections: Vec<Protection> },
+    /// `Inspections`, one for each version in a directory of releases; version 0 is the directory itself. A node names
+    /// the `user` whose policies count. Nodes before feature level 12 lack it.
+    InspectVersions { user: Option<Box<Principal>>, versions: Vec<(Ino, u64)> },
     /// `MayHaveDependent`; see [`crate::access::guard::may_have_dependent`]. The volume may be deleted, or closed to the
     /// caller. Only nodes and governors may leave out the digest. Nodes before feature level 12 lack it.
     MayHaveDependent { path: String, version: u64, digest: Option<String> },
@@ -202,6 +208,8 @@ pub enum GovernAnswer {
     KeepsInputs(bool),
     /// As the request describes them.
     Volumes(Vec<VolumeId>),
+    /// The path of each in its volume, and its change in words.
+    MovedAliases(Vec<(String, String)>),
     /// False if the volume is proven to have none.
     MayHaveDependent(bool),
     /// Their names, sorted.

@@ -7,6 +7,7 @@ use super::{seen, split};
 use crate::access::{self, EXECUTE, WRITE};
 use crate::entry::Cred;
 use crate::governance::hints::Birth;
+use crate::governance::protection::Protection;
 use crate::ids::{Ino, VolumeId};
 use crate::name::Name;
 use crate::namespace::bindings::mirror_token;
@@ -139,7 +140,53 @@ pub fn may_have_dependent(
     Ok(false)
 }
 
-pub(super) fn descend(
+pub(super) /// The protected aliases that lead to another version in `volume` than in `former`: the path of each, and its change in
+/// words. A volume that is gone has no aliases.
+///
+/// # Errors
+/// The store failed.
+pub fn moved_aliases(
+    view: &dyn View,
+    volume: VolumeId,
+    former: VolumeId,
+    protections: &[Protection],
+) -> Result<Vec<(String, String)>, ViewError> {
+    let mut moved = Vec::new();
+    for protection in protections {
+        let before = alias_target(view, former, protection)?;
+        let now = alias_target(view, volume, protection)?;
+        if before == now {
+            continue;
+        }
+
+        let [from, to] = [before, now].map(|it| it.map_or("no version".into(), |(name, _)| format!("version {name}")));
+        // A clone and its origin give the same numbers to different versions.
+        let another = if from == to { "another " } else { "" };
+        moved.push((format!("{}/@{}", protection.path, protection.alias), format!("from {from} to {another}{to}")));
+    }
+    Ok(moved)
+}
+
+/// The target of an alias, and the version that has this name.
+fn alias_target(
+    view: &dyn View,
+    volume: VolumeId,
+    protection: &Protection,
+) -> Result<Option<(String, Option<Birth>)>, ViewError> {
+    let Ok(layers) = split(seen(view, volume, None))? else { return Ok(None) };
+    let names: Vec<&str> = protection.path.split('/').filter(|name| !name.is_empty()).collect();
+    let Some(dir) = descend(&layers, volume, Ino::ROOT, &names)? else { return Ok(None) };
+    let Some(link) = descend(&layers, volume, dir, &[&format!("@{}", protection.alias)])? else { return Ok(None) };
+
+    let target = String::from_utf8_lossy(&records::named_inode(&layers, volume, link)?.target).into_owned();
+    let version = match descend(&layers, volume, dir, &[&target])? {
+        Some(version) => version_birth(view, volume, version)?,
+        None => None,
+    };
+    Ok(Some((target, version)))
+}
+
+fn descend(
     view: &dyn View,
     volume: VolumeId,
     mut at: Ino,

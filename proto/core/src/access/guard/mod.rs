@@ -48,7 +48,7 @@ pub use edit::{Edit, Mirrored, for_mirror};
 pub use erased::ErasureFilter;
 pub use index::BindingCache;
 pub use ledger::{
-    LedgerFacts, dependents_of, ledger_facts, links_to, may_have_dependent, version_birth, version_named,
+    LedgerFacts, dependents_of, ledger_facts, links_to, may_have_dependent, moved_aliases, version_birth, version_named,
 };
 pub use lift::LiftAsk;
 pub use locate::{DirLookup, Junction, Junctions, VisiblePath};

@@ -11,7 +11,8 @@ async fn search(catalog: &Catalog, words: &str) -> Vec<String> {
 
 pub(super) async fn assert_intact(clusters: &Clusters) {
     let catalog = Catalog::new(clusters.login("dora").await);
-    assert_eq!(search(&catalog, "consumer amount").await, ["/risk/loans"]);
+    assert_eq!(search(&catalog, "consumer").await, ["/risk/loans"]);
+    assert!(search(&catalog, "consumer amount").await.is_empty());
 
     let listed = catalog.show("/risk/loans").await.unwrap();
     assert!(!listed.access);
@@ -21,6 +22,9 @@ pub(super) async fn assert_intact(clusters: &Clusters) {
     assert_eq!([entry.kind, entry.title, entry.description], ["dataset", "Consumer loans", "All loans since 2020."]);
     assert_eq!(entry.tags, ["credit"]);
     assert_eq!(entry.versions, [1]);
+    assert!(entry.columns.is_empty(), "the entry does not say whether they are a record");
+
+    let entry = Catalog::new(clusters.login("anna").await).show("/risk/loans").await.unwrap().entry;
     assert_eq!(entry.columns.into_iter().map(|column| column.name).collect::<Vec<_>>(), ["customer_id", "amount"]);
 }
 
