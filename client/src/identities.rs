@@ -113,6 +113,12 @@ impl Identities {
         }
     }
 
+    /// As [`Identities::new`], with the addresses of `own` and otherwise the default options.
+    pub fn with_defaults(own: Fs) -> Identities {
+        let options = ConnectOptions::new(own.client().shared.options.addrs.clone());
+        Identities::new(own, options)
+    }
+
     /// Keeps this many users connected, instead of 64. Each connection has the buffers that the options allow.
     #[must_use]
     pub fn with_capacity(self, max_sessions: usize) -> Identities {

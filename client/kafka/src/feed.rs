@@ -3,8 +3,11 @@
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use weft_client::fs::Fs;
+use weft_client::inheritance::Inherited;
 use weft_client::{Connector, Cred};
 
+use crate::api::RIGHTS_TTL;
+use crate::dir::Dir;
 use crate::error::{Error, Result};
 use crate::topic::{Config, Topics};
 use crate::{Code, Producer};
@@ -18,12 +21,23 @@ pub struct Feed {
     streams: String,
     topic: String,
     open: Option<(Fs, Producer)>,
+    policies: Vec<Inherited>,
+    /// Whether the topic of `open` has them.
+    has_inherited: bool,
 }
 
 impl Feed {
     /// Checks that the user may write to the topic in the directory `streams`.
     pub async fn open(connector: Connector, cred: Cred, streams: &str, topic: &str) -> Result<Feed> {
-        let mut feed = Feed { connector, cred, streams: streams.into(), topic: topic.into(), open: None };
+        let mut feed = Feed {
+            connector,
+            cred,
+            streams: streams.into(),
+            topic: topic.into(),
+            open: None,
+            policies: Vec::new(),
+            has_inherited: false,
+        };
         feed.open = match feed.connect().await {
             // The topic is created once there is room.
             Err(error) if error.code() == Code::KafkaStorageError => None,
@@ -35,22 +49,51 @@ impl Feed {
     /// Returns when the records are durable. After an error they may or may not be stored.
     pub fn send<'a>(&'a mut self, values: &'a [Bytes]) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            if let Some((_, producer)) = &self.open
-                && !producer.is_current().await
-            {
-                self.close().await;
-            }
-
-            let open = match self.open.take() {
-                Some(open) => open,
-                None => self.connect().await?,
-            };
-            let sent = self.open.insert(open).1.send(values).await;
+            let sent = async { self.prepare().await?.send(values).await }.await;
             if sent.is_err() {
                 self.close().await;
             }
             sent.map(drop)
         })
+    }
+
+    /// Lets the topic inherit strict policies, and also any later topic of its name. Even after an error, nothing more
+    /// is sent to a topic that lacks them.
+    pub fn inherit<'a>(&'a mut self, policies: &'a [Inherited]) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if self.policies == policies {
+                return Ok(());
+            }
+
+            self.policies = policies.to_vec();
+            self.has_inherited = false;
+            match self.prepare().await {
+                Err(error) if error.code() == Code::KafkaStorageError => Ok(()),
+                prepared => prepared.map(drop),
+            }
+        })
+    }
+
+    /// The producer for the topic that has the name now, once that has the policies.
+    async fn prepare(&mut self) -> Result<&mut Producer> {
+        if let Some((_, producer)) = &self.open
+            && !producer.is_current().await
+        {
+            self.close().await;
+        }
+
+        self.has_inherited &= self.open.is_some();
+        let open = match self.open.take() {
+            Some(open) => open,
+            None => self.connect().await?,
+        };
+
+        let (_, producer) = self.open.insert(open);
+        if !self.has_inherited && !self.policies.is_empty() {
+            restrict(&producer.topic().dir, self.policies.clone()).await?;
+            self.has_inherited = true;
+        }
+        Ok(producer)
     }
 
     /// Ends the connection.
@@ -92,4 +135,15 @@ impl Feed {
         }
         Producer::new(topics, &self.topic, 0).await
     }
+}
+
+async fn restrict(dir: &Dir, mut policies: Vec<Inherited>) -> Result<()> {
+    let present = dir.volume.governing(&dir.cred, &[dir.ino()]).await?.pop().flatten().unwrap_or_default();
+    policies.retain(|each| !present.strict.contains(&each.policy));
+    if !policies.is_empty() {
+        dir.volume.inherit(&dir.cred, dir.ino(), policies).await?;
+        // Gateways trust the rights of a connected consumer for this long.
+        tokio::time::sleep(RIGHTS_TTL).await;
+    }
+    Ok(())
 }

@@ -351,7 +351,7 @@ pub(crate) struct ServeArgs {
     /// HOST:PORT, or :PORT for loopback. Port 0 picks a free one
     #[arg(long, value_name = "ADDR", value_parser = listen_address)]
     pub(crate) listen: String,
-    /// Aliases or versions, with weights. Default: champion, or latest if there is no champion at the start
+    /// Aliases or versions, with weights. Default: champion, or latest if that is unprotected and unset at the start
     #[arg(long, value_name = "REF=WEIGHT,..")]
     pub(crate) route: Option<Routes>,
     /// The path that answers with 2xx while a server is ready. Default: /ping, which may also be unknown to it

@@ -49,7 +49,7 @@ pub(crate) async fn inspect_all(fs: &Fs, volume: &Volume, inos: &[Ino]) -> Resul
     Ok(all)
 }
 
-fn now_s() -> i64 {
+pub(crate) fn now_s() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64)
 }
 

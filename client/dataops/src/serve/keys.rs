@@ -9,20 +9,29 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use weft_client::fs::Fs;
-use weft_client::{Caller, ConnectOptions, Identities, Refusal};
+use weft_client::{Caller, Identities, Refusal};
 use weft_listener::{Body, text};
 
+use super::ServeSettings;
+use super::pool::Pool;
 use super::supervisor::Id;
 use crate::error::{Result, optional};
+use crate::governance::now_s;
 use crate::path::join;
 use crate::release::{Ledger, MANIFEST};
 
 /// How long a right is trusted without asking the cluster, which bounds the delay of its withdrawal.
 const RIGHT_TTL: Duration = Duration::from_secs(3);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const PLAINTEXT: &str = "under a strict policy callers need a key, which would cross the network \
+    unencrypted: serve with --tls-cert and --tls-key, or --allow-plaintext";
 
 pub(super) struct Keys {
     pub(super) identities: Identities,
+    /// For every version, and not only under a strict policy.
+    pub(super) are_required: bool,
+    /// Whether callers may send them to this port.
+    pub(super) are_accepted: bool,
     path: String,
     /// When each key was found to have the right to read a version.
     allowed: Mutex<BTreeMap<(String, Id), Instant>>,
@@ -38,6 +47,7 @@ pub(super) struct Authenticated {
 pub(super) enum Rejection {
     NoKey,
     BadKey,
+    Plaintext,
     Denied(String),
     /// The rights at the path are those of another model.
     Replaced,
@@ -46,12 +56,22 @@ pub(super) enum Rejection {
 }
 
 impl Keys {
-    pub(super) fn new(own: Fs, connect: ConnectOptions, path: &str) -> Keys {
-        Keys { identities: Identities::new(own, connect), path: path.into(), allowed: Mutex::default() }
+    pub(super) fn new(own: Fs, settings: &ServeSettings, is_loopback: bool, path: &str) -> Keys {
+        let identities = match &settings.require_key {
+            Some(connect) => Identities::new(own, connect.clone()),
+            None => Identities::with_defaults(own),
+        };
+        let are_required = settings.require_key.is_some();
+        let are_accepted = are_required || is_loopback || settings.tls.is_some() || settings.allow_plaintext;
+        Keys { identities, are_required, are_accepted, path: path.into(), allowed: Mutex::default() }
     }
 
     /// Takes the key out of the headers, so that the model server never sees it.
     pub(super) async fn authenticate(&self, headers: &mut HeaderMap) -> Result<Authenticated, Rejection> {
+        if !self.are_accepted {
+            return Err(Rejection::Plaintext);
+        }
+
         let given = headers.remove(header::AUTHORIZATION);
         let (key, secret) = given.as_ref().and_then(parse).ok_or(Rejection::NoKey)?;
 
@@ -66,14 +86,14 @@ impl Keys {
         }
     }
 
-    pub(super) async fn authorize(&self, who: &Authenticated, version: Id) -> Result<(), Rejection> {
-        let entry = (who.key.clone(), version);
+    pub(super) async fn authorize(&self, who: &Authenticated, pool: &Pool) -> Result<(), Rejection> {
+        let entry = (who.key.clone(), pool.id);
         if self.allowed.lock().get(&entry).is_some_and(|asked| asked.elapsed() < RIGHT_TTL) {
             return Ok(());
         }
 
         let asked = Instant::now();
-        match timeout(CHECK_TIMEOUT, self.open_as(&who.caller.fs, version)).await {
+        match timeout(CHECK_TIMEOUT, self.open_as(&who.caller.fs, pool)).await {
             Ok(Ok(true)) => {}
             Ok(Ok(false)) => return Err(Rejection::Replaced),
             Ok(Err(error)) if error.refusal().is_some() || error.is_gone() => {
@@ -88,14 +108,32 @@ impl Keys {
         Ok(())
     }
 
-    /// The servers decide, and audit it. For a version that was retired while it serves, the right to its path counts.
-    /// Returns whether the path still holds that model.
-    async fn open_as(&self, fs: &Fs, version: Id) -> Result<bool> {
-        if Ledger::open(fs, &self.path).await?.created != version.ledger {
+    /// The servers decide, and audit it. For a version that was retired while it serves, the right to its path counts,
+    /// and the strict policies that it had. Returns whether the path still holds that model.
+    async fn open_as(&self, fs: &Fs, pool: &Pool) -> Result<bool> {
+        let version = pool.id;
+        let ledger = Ledger::open(fs, &self.path).await?;
+        if ledger.created != version.ledger {
             return Ok(false);
         }
+
         optional(fs.open(join(&join(&self.path, version.number), MANIFEST)).await)?;
-        Ok(true)
+        if !pool.needs_key() {
+            return Ok(true);
+        }
+        if optional(ledger.version_dir(version.number).await)?.is_some_and(|dir| dir.btime == version.created) {
+            return Ok(true);
+        }
+
+        let known = fs.client().governance().await?;
+        let allows = |policy: &String| {
+            known.caller.as_ref().is_some_and(|user| known.rules.decide_inherited(policy, user, now_s()).allows())
+        };
+        if pool.strict.read().iter().all(allows) {
+            Ok(true)
+        } else {
+            Err(weft_client::Error::from(Refusal::Denied).into())
+        }
     }
 }
 
@@ -107,6 +145,7 @@ impl Rejection {
                 "the access key is unknown, expired or revoked, or this endpoint may not act for its user"
             }
             Rejection::Denied(why) => return text(StatusCode::FORBIDDEN, why + ": `weft access explain` says why"),
+            Rejection::Plaintext => return text(StatusCode::SERVICE_UNAVAILABLE, PLAINTEXT),
             Rejection::Replaced => return text(StatusCode::SERVICE_UNAVAILABLE, "the model is being replaced"),
             Rejection::Unknown => return text(StatusCode::SERVICE_UNAVAILABLE, "the cluster cannot check the key"),
         };

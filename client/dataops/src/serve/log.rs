@@ -10,8 +10,9 @@ use futures::future::BoxFuture;
 use http::request::Parts;
 use prometheus_client::metrics::counter::Counter;
 use serde_json::{Value, json};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
+use weft_client::inheritance::Inherited;
 
 use super::body::{Budget, Share};
 use super::metrics::Metrics;
@@ -31,6 +32,12 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 pub trait LogSink: Send {
     /// The error says why the records may be lost.
     fn send<'a>(&'a mut self, records: &'a [Bytes]) -> BoxFuture<'a, Result<(), String>>;
+
+    /// Closes the records, also later ones, to users whom these strict policies deny. It is called before each batch,
+    /// and unless it succeeds the batch is dropped.
+    fn inherit<'a>(&'a mut self, _policies: &'a [Inherited]) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async { Err("this kind of log has no policies".into()) })
+    }
 
     /// Called at the end.
     fn close(&mut self) -> BoxFuture<'_, ()>;
@@ -81,11 +88,21 @@ pub(super) struct Record {
 
 impl Log {
     /// Also returns the task that feeds the sink. It ends after the log has been dropped.
-    pub(super) fn new(sink: Box<dyn LogSink>, model: &str, metrics: &Metrics) -> (Arc<Log>, BoxFuture<'static, ()>) {
+    pub(super) fn new(
+        sink: Box<dyn LogSink>,
+        model: &str,
+        metrics: &Metrics,
+        policies: watch::Receiver<Vec<Inherited>>,
+    ) -> (Arc<Log>, BoxFuture<'static, ()>) {
         let (queue, records) = mpsc::unbounded_channel();
         let dropped = metrics.log_dropped.clone();
-        let writer =
-            Writer { sink, model: model.into(), logged: metrics.log_records.clone(), dropped: dropped.clone() };
+        let writer = Writer {
+            sink,
+            policies,
+            model: model.into(),
+            logged: metrics.log_records.clone(),
+            dropped: dropped.clone(),
+        };
         (Arc::new(Log { queue, budget: Budget::new(BUDGET_BYTES), dropped }), Box::pin(writer.run(records)))
     }
 
@@ -154,6 +171,7 @@ impl Drop for Record {
 
 struct Writer {
     sink: Box<dyn LogSink>,
+    policies: watch::Receiver<Vec<Inherited>>,
     model: String,
     logged: Counter,
     dropped: Counter,
@@ -162,7 +180,7 @@ struct Writer {
 impl Writer {
     async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Exchange>) {
         let mut is_failing = false;
-        while let Some(first) = queue.recv().await {
+        while let Some(first) = self.next(&mut queue).await {
             if queue.is_empty() {
                 sleep(LINGER).await;
             }
@@ -177,7 +195,7 @@ impl Writer {
                 batch.push(record);
             }
 
-            let sent = self.sink.send(&batch).await;
+            let sent = self.send(&batch).await;
             if sent.is_ok() { &self.logged } else { &self.dropped }.inc_by(batch.len() as u64);
             if let Err(error) = &sent {
                 if !is_failing {
@@ -188,6 +206,29 @@ impl Writer {
             is_failing = sent.is_err();
         }
         self.sink.close().await;
+    }
+
+    /// While it waits, a new policy closes the earlier records.
+    async fn next(&mut self, queue: &mut mpsc::UnboundedReceiver<Exchange>) -> Option<Exchange> {
+        loop {
+            tokio::select! {
+                next = queue.recv() => return next,
+                Ok(()) = self.policies.changed() => {}
+            }
+            if let Err(error) = self.inherit().await {
+                tracing::warn!(%error, "the log cannot inherit a strict policy");
+            }
+        }
+    }
+
+    async fn send(&mut self, batch: &[Bytes]) -> Result<(), String> {
+        self.inherit().await?;
+        self.sink.send(batch).await
+    }
+
+    async fn inherit(&mut self) -> Result<(), String> {
+        let policies = self.policies.borrow_and_update().clone();
+        if policies.is_empty() { Ok(()) } else { self.sink.inherit(&policies).await }
     }
 }
 
@@ -247,7 +288,7 @@ mod tests {
     #[test]
     fn a_sink_that_is_stuck_costs_records_and_no_memory() {
         let metrics = Metrics::new();
-        let (log, _writer) = Log::new(Box::new(Unused), "/m", &metrics);
+        let (log, _writer) = Log::new(Box::new(Unused), "/m", &metrics, watch::channel(Vec::new()).1);
         let body = Bytes::from(vec![0; 2 * MAX_BODY_BYTES]);
         for _ in 0..100 {
             record(&log, body.clone());
@@ -257,7 +298,7 @@ mod tests {
 
     #[test]
     fn a_record_says_how_its_bodies_are_kept() {
-        let (log, _writer) = Log::new(Box::new(Unused), "/m", &Metrics::new());
+        let (log, _writer) = Log::new(Box::new(Unused), "/m", &Metrics::new(), watch::channel(Vec::new()).1);
         let mut record = record(&log, Bytes::from_static(b"\xff"));
         record.add(b"half", false);
 

@@ -8,6 +8,7 @@ mod keys;
 mod log;
 mod metrics;
 mod model;
+mod policies;
 mod pool;
 mod processes;
 mod proxy;
@@ -32,6 +33,7 @@ use weft_listener::{Limits, Listener};
 use self::keys::Keys;
 use self::log::Log;
 pub use self::log::LogSink;
+use self::policies::VersionWatch;
 use self::proxy::{Front, Proxy};
 pub use self::route::Routes;
 use self::server::Launch;
@@ -48,13 +50,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the last records of the log may delay the end.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+const CHAMPION: &str = "champion";
 /// The most servers of one version.
 pub const MAX_REPLICAS: usize = 64;
 
 /// How to serve a model.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServeOptions {
-    /// `None` serves `champion` if that alias exists at the start, and otherwise `latest`.
+    /// `None` serves `champion` if that alias exists at the start or once it is protected, and otherwise `latest`.
     pub routes: Option<Routes>,
     /// The path that answers with 2xx while a server is ready. `None` asks for `/ping`, and accepts that it is unknown.
     pub ready: Option<String>,
@@ -74,7 +77,10 @@ pub struct ServeSettings {
     /// `None` serves plain HTTP.
     pub tls: Option<Arc<rustls::ServerConfig>>,
     /// If set, a caller needs an access key and the right to read the model. Callers are connected with these options.
+    /// A version under a strict policy needs a key in any case.
     pub require_key: Option<ConnectOptions>,
+    /// Serves such a version without TLS although the port is not on loopback.
+    pub allow_plaintext: bool,
     /// A version that gets a copy of each request. Its answers are discarded.
     pub shadow: Option<Ref>,
     /// Gets a record of each request and answer, also of the shadow's.
@@ -84,7 +90,15 @@ pub struct ServeSettings {
 impl Default for ServeSettings {
     fn default() -> ServeSettings {
         let request_timeout = Duration::from_secs(60);
-        ServeSettings { replicas: 1, request_timeout, tls: None, require_key: None, shadow: None, log: None }
+        ServeSettings {
+            replicas: 1,
+            request_timeout,
+            tls: None,
+            require_key: None,
+            allow_plaintext: false,
+            shadow: None,
+            log: None,
+        }
     }
 }
 
@@ -100,7 +114,8 @@ pub enum Event {
     Serving { route: String, version: u64, previous: Option<u64> },
     /// A version did not start, or one of its servers exited or hung.
     Failed { version: u64, reason: String, retry_in_s: u64 },
-    /// A route cannot be resolved. It keeps its version, unless the path now holds another model.
+    /// A route cannot be resolved. It keeps its version, unless the path now holds another model or that version
+    /// is erased.
     Unresolved { route: String, reason: String },
 }
 
@@ -134,25 +149,41 @@ pub async fn serve_with(
     }
     let address = listener.local_addr().map_err(|error| Error::Program(format!("cannot listen: {error}")))?;
 
+    model::sweep().await?;
     let ledger = models.ledger(path).await?;
     let Routes(routes) = match &options.routes {
         Some(routes) => routes.clone(),
-        None => default_route(&ledger).await?,
+        None => default_route(models, &ledger).await?,
     };
 
-    let refs: Vec<Ref> = routes.iter().map(|(at, _)| at.clone()).chain(settings.shadow.clone()).collect();
+    let mut refs: Vec<Ref> = routes.iter().map(|(at, _)| at.clone()).chain(settings.shadow.clone()).collect();
     let mut arms = Vec::new();
     for (nth, at) in refs.iter().enumerate() {
         let is_shadow = nth == routes.len();
         let name = if is_shadow { format!("shadow {at}") } else { at.to_string() };
-        arms.push(Arm { name, is_shadow, wanted: Some(Id::of(&ledger, at).await?), serving: None });
+        let found = Id::of(&ledger, at).await;
+        let awaits_approval = options.routes.is_none() && !is_shadow && *at == champion();
+        let wanted = if awaits_approval { optional(found)? } else { Some(found?) };
+        arms.push(Arm { name, is_shadow, wanted, serving: None });
     }
 
-    let mut proxy = Proxy::new(routes.iter().map(|(_, weight)| *weight), &settings);
-    proxy.keys = settings.require_key.map(|connect| Keys::new(models.fs().clone(), connect, &ledger.path));
+    let keys = Keys::new(models.fs().clone(), &settings, address.ip().is_loopback(), &ledger.path);
+    let mut proxy = Proxy::new(routes.iter().map(|(_, weight)| *weight), &settings, keys);
+    for id in arms.iter().filter_map(|arm| arm.wanted) {
+        let mut version = VersionWatch::new(models.fs(), &ledger.path, id);
+        Box::pin(version.refresh()).await?;
+        proxy.policies.note(&version);
+    }
+
     let mut logging = JoinSet::new();
-    if let Some(sink) = settings.log {
-        let (log, writer) = Log::new(sink, &ledger.path, &proxy.metrics);
+    if let Some(mut sink) = settings.log {
+        let inherited = proxy.policies.inherited.borrow().clone();
+        if !inherited.is_empty() {
+            let refused = |why| Error::Denied(format!("the log cannot inherit the model's strict policy: {why}"));
+            sink.inherit(&inherited).await.map_err(refused)?;
+        }
+
+        let (log, writer) = Log::new(sink, &ledger.path, &proxy.metrics, proxy.policies.inherited.subscribe());
         proxy.log = Some(log);
         logging.spawn(writer);
     }
@@ -171,7 +202,16 @@ pub async fn serve_with(
     let replicas = settings.replicas;
     let context = Context { models, path: &ledger.path, launch, replicas, drain_timeout: limits.drain, report };
     let mut supervisor = Supervisor::new(&context, arms);
-    let mut result = supervise(&mut supervisor, models, path, &refs, report, stop).await;
+    let mut stop = std::pin::pin!(stop);
+    let mut result = loop {
+        let is_fallback = options.routes.is_none() && refs[0] != champion() && models.fs().client().is_authenticated();
+        let approved = tokio::select! {
+            result = supervise(&mut supervisor, models, path, &refs, report, stop.as_mut()) => break result,
+            approved = Box::pin(until_protected(models, path)), if is_fallback => approved,
+        };
+        refs[0] = champion();
+        supervisor.reroute(CHAMPION.into(), approved);
+    };
 
     // A server that hangs during the drain is still replaced.
     drop(accepting);
@@ -183,9 +223,7 @@ pub async fn serve_with(
     }
     supervisor.stop().await;
 
-    if let Some(keys) = &proxy.keys {
-        keys.identities.close().await;
-    }
+    proxy.keys.identities.close().await;
     drop(proxy);
     if timeout(FLUSH_TIMEOUT, logging.join_next()).await.is_err() {
         tracing::warn!("the last records of requests were dropped");
@@ -225,10 +263,27 @@ fn probe_path(given: &str) -> Result<PathAndQuery> {
     path.ok_or_else(|| Error::Invalid(format!("{given:?} is not the path of a URL, such as /ping")))
 }
 
-async fn default_route(ledger: &Ledger) -> Result<Routes> {
-    let champion = Ref::Alias("champion".into());
-    let exists = optional(ledger.resolve(&champion).await)?.is_some();
-    Ok(Routes(vec![(if exists { champion } else { Ref::latest() }, 1)]))
+fn champion() -> Ref {
+    Ref::Alias(CHAMPION.into())
+}
+
+/// Any publisher moves `latest`, so it must not stand in for an alias that needs approval.
+async fn default_route(models: &Releases, ledger: &Ledger) -> Result<Routes> {
+    let exists = optional(ledger.resolve(&champion()).await)?.is_some();
+    let at = if exists || is_protected(models, &ledger.path).await? { champion() } else { Ref::latest() };
+    Ok(Routes(vec![(at, 1)]))
+}
+
+async fn is_protected(models: &Releases, path: &str) -> Result<bool> {
+    Ok(optional(models.protections(path).await)?.is_some_and(|all| all.contains_key(CHAMPION)))
+}
+
+/// Returns the champion's version, if that is known.
+async fn until_protected(models: &Releases, path: &str) -> Option<Id> {
+    while !matches!(is_protected(models, path).await, Ok(true)) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Id::of(&models.ledger(path).await.ok()?, &champion()).await.ok()
 }
 
 /// The version of each route. A failure is reported once, until the route has been resolved again.

@@ -1,6 +1,7 @@
 //! A version on this machine: a verified copy, and its environment. It can be started again without the cluster.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Stdio;
 
@@ -10,6 +11,7 @@ use tokio::process::Command;
 use crate::cache;
 use crate::env::Environment;
 use crate::error::{At, Error, Result, blocking};
+use crate::governance::inspect;
 use crate::release::{Ref, Reference, Releases};
 
 const MLFLOW: &str = "models serve --model-uri {dir} --host 127.0.0.1 --port {port} --env-manager local";
@@ -18,6 +20,7 @@ const PREFIX: &str = "version-";
 
 pub(super) struct Model {
     version: u64,
+    pub(super) digest: String,
     copy: TempDir,
     /// The copy's directory, locked.
     _in_use: File,
@@ -25,16 +28,27 @@ pub(super) struct Model {
 }
 
 impl Model {
-    pub(super) async fn fetch(models: &Releases, path: &str, version: u64) -> Result<Model> {
+    pub(super) async fn fetch(models: &Releases, path: &str, version: u64, is_governed: bool) -> Result<Model> {
         let release = models.show(&Reference { path: path.into(), at: Ref::Version(version) }).await?;
         let parent = cache::dir("serve")?;
         let lock = cache::lock(&parent).await?;
         let (copy, in_use) = blocking(move || new_copy(&parent)).await?;
         drop(lock);
 
+        // Nodes before feature level 12 name a version's policies only in an inspection.
+        let inspected = inspect(models.fs(), &release.directory()).await;
+        if is_governed || !inspected.is_ok_and(|(_, found)| found.policies.is_empty()) {
+            make_private(copy.path())?;
+        }
+
         models.get(&release, copy.path()).await?;
         let environment = Environment::of_release(models.fs(), &release).await?;
-        Ok(Model { version, copy, _in_use: in_use, environment })
+        Ok(Model { version, digest: release.info.digest, copy, _in_use: in_use, environment })
+    }
+
+    /// Closes the copy to the other users of this machine.
+    pub(super) fn make_private(&self) -> Result<()> {
+        make_private(self.copy.path())
     }
 
     /// The command of one replica. Without `words`, it is MLflow's.
@@ -70,8 +84,18 @@ impl Model {
     }
 }
 
-/// Also removes the copies of endpoints that were killed.
-fn new_copy(parent: &Path) -> Result<(TempDir, File)> {
+/// Removes the copies of endpoints that were killed. Their versions may have been erased since.
+pub(super) async fn sweep() -> Result<()> {
+    let parent = cache::dir("serve")?;
+    let _lock = cache::lock(&parent).await?;
+    blocking(move || remove_abandoned(&parent)).await
+}
+
+fn make_private(dir: &Path) -> Result<()> {
+    std::fs::set_permissions(dir, Permissions::from_mode(0o700)).at(dir)
+}
+
+fn remove_abandoned(parent: &Path) -> Result<()> {
     for entry in std::fs::read_dir(parent).at(parent)?.flatten() {
         let is_ours = entry.file_name().as_encoded_bytes().starts_with(PREFIX.as_bytes());
         if is_ours && File::open(entry.path()).is_ok_and(|dir| dir.try_lock().is_ok()) {
@@ -79,6 +103,11 @@ fn new_copy(parent: &Path) -> Result<(TempDir, File)> {
             let _ = std::fs::remove_dir_all(entry.path());
         }
     }
+    Ok(())
+}
+
+fn new_copy(parent: &Path) -> Result<(TempDir, File)> {
+    remove_abandoned(parent)?;
 
     let copy = tempfile::Builder::new().prefix(PREFIX).tempdir_in(parent).at(parent)?;
     let in_use = File::open(copy.path()).at(copy.path())?;

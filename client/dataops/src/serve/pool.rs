@@ -15,6 +15,8 @@ use super::supervisor::Id;
 
 pub(super) struct Pool {
     pub(super) id: Id,
+    /// The version's strict policies. They are set before it has a replica.
+    pub(super) strict: RwLock<Vec<String>>,
     replicas: RwLock<Vec<Arc<Replica>>>,
     /// The replicas whose first start has neither succeeded nor failed.
     pub(super) untried: AtomicUsize,
@@ -49,7 +51,7 @@ pub(super) struct Lease {
 
 impl Pool {
     pub(super) fn new(id: Id, replicas: usize) -> Pool {
-        Pool { id, replicas: RwLock::default(), untried: replicas.into(), turn: 0.into() }
+        Pool { id, strict: RwLock::default(), replicas: RwLock::default(), untried: replicas.into(), turn: 0.into() }
     }
 
     pub(super) fn add(&self, replica: Arc<Replica>) {
@@ -58,6 +60,14 @@ impl Pool {
 
     pub(super) fn remove(&self, replica: &Arc<Replica>) {
         self.replicas.write().retain(|other| !Arc::ptr_eq(other, replica));
+    }
+
+    pub(super) fn clear(&self) {
+        self.replicas.write().clear();
+    }
+
+    pub(super) fn needs_key(&self) -> bool {
+        !self.strict.read().is_empty()
     }
 
     /// The replicas whose condition is at least as good as `worst`.

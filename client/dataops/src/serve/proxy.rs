@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -24,6 +25,7 @@ use super::health::Condition;
 use super::keys::{Keys, Rejection};
 use super::log::{Call, Log, Outcome};
 use super::metrics::{Metrics, of};
+use super::policies::Policies;
 use super::pool::{Lease, Pool};
 use super::route::choose;
 
@@ -43,7 +45,8 @@ pub(super) struct Proxy {
     shadow: Option<RwLock<Option<Arc<Pool>>>>,
     pub(super) metrics: Metrics,
     pub(super) client: Client<HttpConnector, Body>,
-    pub(super) keys: Option<Keys>,
+    pub(super) keys: Keys,
+    pub(super) policies: Policies,
     pub(super) log: Option<Arc<Log>>,
     request_timeout: Duration,
     is_tls: bool,
@@ -66,7 +69,7 @@ struct Forward {
 }
 
 impl Proxy {
-    pub(super) fn new(weights: impl Iterator<Item = u32>, settings: &super::ServeSettings) -> Proxy {
+    pub(super) fn new(weights: impl Iterator<Item = u32>, settings: &super::ServeSettings, keys: Keys) -> Proxy {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
 
@@ -75,7 +78,8 @@ impl Proxy {
             shadow: settings.shadow.as_ref().map(|_| RwLock::default()),
             metrics: Metrics::new(),
             client: Client::builder(TokioExecutor::new()).pool_idle_timeout(POOL_IDLE_TIMEOUT).build(connector),
-            keys: None,
+            policies: Policies::new(!keys.are_required || settings.log.is_some()),
+            keys,
             log: None,
             request_timeout: settings.request_timeout,
             is_tls: settings.tls.is_some(),
@@ -99,11 +103,10 @@ impl Proxy {
         peer: SocketAddr,
     ) -> Result<Response<Body>, Rejection> {
         let (mut head, body) = request.into_parts();
-        let who = match &self.keys {
-            Some(keys) => Some(keys.authenticate(&mut head.headers).await?),
-            None => None,
-        };
-        let user = who.as_ref().map(|who| who.caller.name.as_str());
+        let mut who = None;
+        if self.keys.are_required {
+            who = Some(self.keys.authenticate(&mut head.headers).await?);
+        }
 
         let mut share = Share::default();
         let payload = match timeout(self.request_timeout, Payload::read(body, &self.buffers, &mut share)).await {
@@ -111,16 +114,20 @@ impl Proxy {
             Ok(Err(error)) => return Ok(text(StatusCode::BAD_REQUEST, format!("the request is incomplete: {error}"))),
             Err(_) => return Ok(text(StatusCode::REQUEST_TIMEOUT, "the request did not arrive in time")),
         };
-        self.rewrite(&mut head, &payload, peer, user);
 
         // Leased under the lock, so that the drain of a version that has just lost its route sees the request.
         let target = choose(&self.arms.read(), ticket(&head)).and_then(lease);
-        if let Some(keys) = &self.keys
-            && let Some(who) = &who
-            && let Some((pool, _)) = &target
-        {
-            keys.authorize(who, pool.id).await?;
+        if let Some((pool, _)) = &target {
+            if who.is_none() && pool.needs_key() {
+                who = Some(self.keys.authenticate(&mut head.headers).await?);
+            }
+            if let Some(who) = &who {
+                self.keys.authorize(who, pool).await?;
+            }
         }
+
+        let user = who.as_ref().map(|who| who.caller.name.as_str());
+        self.rewrite(&mut head, &payload, peer, user);
 
         let call = self.log.as_ref().and_then(|log| log.call(&head, payload.whole(), user));
         let request = Forward { head, payload, call, is_shadow: false, _share: share };
@@ -138,6 +145,11 @@ impl Proxy {
             && headers.remove(header::TRANSFER_ENCODING).is_some()
         {
             headers.insert(header::CONTENT_LENGTH, body.len().into());
+        }
+
+        // Callers cannot tell which version will answer, nor that a policy was lifted.
+        if self.policies.expects_keys.load(Ordering::Relaxed) {
+            headers.remove(header::AUTHORIZATION);
         }
 
         // Only the endpoint sets these.

@@ -1,6 +1,7 @@
 //! Keeps servers running for the version of each route.
 //!
-//! Invariant: an arm moves only to a version that is ready, and a version is stopped only once no arm leads to it.
+//! Invariant: an arm moves only to a version that is ready, and a version is stopped only once no arm leads to it, or
+//! it is erased.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,13 +12,15 @@ use futures::future::{LocalBoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use weft_client::Timestamp;
 
 use super::Event;
 use super::health::{Backoff, Condition};
+use super::keys::PLAINTEXT;
 use super::metrics::of;
 use super::model::Model;
+use super::policies::VersionWatch;
 use super::pool::Pool;
 use super::server::Launch;
 use crate::error::{Error, Result};
@@ -25,12 +28,14 @@ use crate::release::{Ledger, Ref, Releases};
 
 /// For a server that has failed, and so holds up its successor, and for a shadow's, which no caller waits for.
 const SHORT_DRAIN: Duration = Duration::from_secs(5);
+/// How often a version's policies and erasure are checked.
+const POLICY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A version. Its number alone would also be that of another, once the path is deleted and published again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Id {
     pub(super) number: u64,
-    created: Timestamp,
+    pub(super) created: Timestamp,
     /// When its path was created.
     pub(super) ledger: Timestamp,
 }
@@ -136,6 +141,12 @@ impl<'a> Supervisor<'a> {
         self.arms.iter_mut().zip(targets).for_each(|(arm, target)| arm.follow(*target));
     }
 
+    /// Gives the first route to another alias. No version but that alias's answers for it from now on.
+    pub(super) fn reroute(&mut self, name: String, wanted: Option<Id>) {
+        let serving = self.arms[0].serving.filter(|serving| Some(*serving) == wanted);
+        self.arms[0] = Arm { name, is_shadow: false, wanted, serving };
+    }
+
     /// Runs the servers until one changes. Fails if all starts have failed, and no route has been served. Cancel safe.
     pub(super) async fn next_change(&mut self) -> Result<()> {
         let change = tokio::select! {
@@ -236,16 +247,58 @@ struct Keeper<'a> {
 
 impl Keeper<'_> {
     async fn run(self) {
-        let Some(model) = self.until_stopped(self.fetch()).await else { return };
+        let mut version = VersionWatch::new(self.context.models.fs(), self.context.path, self.key.version);
+        let Some(model) = self.until_stopped(self.fetch(&mut version)).await else { return };
         self.pool.untried.store(self.context.replicas, Ordering::Relaxed);
-        join_all((0..self.context.replicas).map(|nth| self.keep_replica(&model, nth))).await;
+
+        // An erasure drops the servers, which kills them without a drain, and then the copy.
+        tokio::select! {
+            _ = join_all((0..self.context.replicas).map(|nth| self.keep_replica(&model, nth))) => {}
+            () = Box::pin(self.until_erased(&mut version, &model)) => {}
+        }
     }
 
-    async fn fetch(&self) -> Model {
+    /// While the cluster does not answer, the version keeps the policies that it had.
+    async fn until_erased(&self, version: &mut VersionWatch<'_>, model: &Model) {
+        loop {
+            sleep(POLICY_INTERVAL).await;
+            if let Err(error) = self.apply_policies(version, model).await {
+                tracing::debug!(%error, "failed to check the policies of a version");
+            }
+            if matches!(version.is_erased(&model.digest).await, Ok(true)) {
+                break;
+            }
+        }
+
+        self.pool.clear();
+        let route = self.key.version.number.to_string();
+        (self.context.report)(Event::Unresolved { route, reason: erased(version).to_string() });
+    }
+
+    async fn apply_policies(&self, version: &mut VersionWatch<'_>, model: &Model) -> Result<()> {
+        version.refresh().await?;
+        self.context.launch.proxy.policies.note(version);
+        self.pool.strict.write().clone_from(&version.governing.strict);
+        if version.is_governed() { model.make_private() } else { Ok(()) }
+    }
+
+    async fn fetch_once(&self, version: &mut VersionWatch<'_>) -> Result<Model> {
+        let Context { models, path, launch, .. } = self.context;
+        version.refresh().await?;
+        if !version.governing.strict.is_empty() && !self.key.is_shadow && !launch.proxy.keys.are_accepted {
+            return Err(Error::Denied(PLAINTEXT.into()));
+        }
+
+        let model = Model::fetch(models, path, self.key.version.number, version.is_governed()).await?;
+        self.apply_policies(version, &model).await?;
+        if version.is_erased(&model.digest).await? { Err(erased(version)) } else { Ok(model) }
+    }
+
+    async fn fetch(&self, version: &mut VersionWatch<'_>) -> Model {
         let mut backoff = Backoff::default();
         loop {
             self.announce_start();
-            match Model::fetch(self.context.models, self.context.path, self.key.version.number).await {
+            match Box::pin(self.fetch_once(version)).await {
                 Ok(model) => return model,
                 Err(error) => {
                     self.pool.untried.store(0, Ordering::Relaxed);
@@ -309,4 +362,8 @@ impl Keeper<'_> {
         // Fails only once the supervisor is gone.
         let _ = self.changes.send(change);
     }
+}
+
+fn erased(version: &VersionWatch<'_>) -> Error {
+    Error::NotFound(format!("{} has been erased", version.name()))
 }

@@ -37,7 +37,7 @@ use crate::topic::{Alteration, Topic, Topics};
 use crate::wire::{self, API_VERSIONS, Admin, Body, Request};
 
 /// How long a connection relies on a right that it had.
-const RIGHTS_TTL: Duration = Duration::from_secs(2);
+pub(crate) const RIGHTS_TTL: Duration = Duration::from_secs(2);
 const NO_TRANSACTIONS: (Code, &str) = (
     Code::TransactionalIdAuthorizationFailed,
     "Weft does not support transactions: use an idempotent producer without transactional.id, and at-least-once processing",

@@ -1,5 +1,6 @@
 //! Releases through the `weft` command and two mounts.
 
+mod approvals;
 mod dependents;
 mod endpoint;
 mod environments;

@@ -6,6 +6,7 @@ use std::os::unix::process::CommandExt;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde_json::json;
+use weft_client::inheritance::Inherited;
 use weft_dataops::env::Environment;
 use weft_dataops::release::{Kind, Reference, Releases};
 use weft_dataops::serve::{self, Event, LogSink, ServeOptions, ServeSettings};
@@ -45,6 +46,7 @@ pub(crate) async fn serve(to: &ConnectArgs, args: ServeArgs, json: bool) -> Resu
     settings.request_timeout = args.request_timeout;
     settings.shadow = args.shadow;
     settings.tls = gateway::certificate(&tls)?.map(|certificate| certificate.server_config());
+    settings.allow_plaintext = tls.allow_plaintext;
     settings.require_key = args.require_key.then(|| connect::options(to));
 
     let is_tls = settings.tls.is_some();
@@ -70,6 +72,10 @@ struct TopicLog(Feed);
 impl LogSink for TopicLog {
     fn send<'a>(&'a mut self, records: &'a [Bytes]) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move { self.0.send(records).await.map_err(|error| error.to_string()) })
+    }
+
+    fn inherit<'a>(&'a mut self, policies: &'a [Inherited]) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move { self.0.inherit(policies).await.map_err(|error| error.to_string()) })
     }
 
     fn close(&mut self) -> BoxFuture<'_, ()> {

@@ -1,0 +1,116 @@
+//! Follows the policies and the erasure of the versions that are served.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::sync::watch;
+use weft_client::fs::Fs;
+use weft_client::inheritance::{Governing, Inherited};
+use weft_client::{Ino, Volume};
+
+use super::supervisor::Id;
+use crate::error::{At, Error, Result};
+use crate::governance::inheritance::governing;
+use crate::path::join;
+use crate::release::Erasure;
+
+/// What the policies of all versions so far mean for the endpoint.
+pub(super) struct Policies {
+    /// What the log inherits. It only grows, as the log keeps its records.
+    pub(super) inherited: watch::Sender<Vec<Inherited>>,
+    /// Whether callers may send access keys that a version does not need.
+    pub(super) expects_keys: AtomicBool,
+    is_warning_due: AtomicBool,
+}
+
+impl Policies {
+    /// `is_open` says whether a strict policy would change anything.
+    pub(super) fn new(is_open: bool) -> Policies {
+        Policies { inherited: watch::Sender::default(), expects_keys: false.into(), is_warning_due: is_open.into() }
+    }
+
+    pub(super) fn note(&self, version: &VersionWatch<'_>) {
+        let Governing { attached, inherited, strict, .. } = &version.governing;
+        let name = version.name();
+        self.expects_keys.fetch_or(!strict.is_empty() || !inherited.is_empty(), Ordering::Relaxed);
+
+        for policy in strict {
+            if !self.inherited.borrow().iter().any(|known| known.policy == *policy) {
+                self.inherited.send_modify(|all| all.push(Inherited::new(policy, &name)));
+            }
+        }
+
+        if let Some(policy) = attached.iter().find(|policy| !strict.contains(policy))
+            && self.is_warning_due.swap(false, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                "{name} is under policy {policy}, and its endpoint is not: after `weft policy set {policy} --strict`, \
+                 callers would need a key and a log topic would inherit the policy"
+            );
+        }
+    }
+}
+
+/// One version. It may go on serving after it has left its path, or the endpoint has lost the right to look it up.
+pub(super) struct VersionWatch<'a> {
+    fs: &'a Fs,
+    path: &'a str,
+    id: Id,
+    /// Where it was last found.
+    place: Option<(Volume, Ino)>,
+    is_at_path: bool,
+    pub(super) governing: Governing,
+}
+
+impl<'a> VersionWatch<'a> {
+    pub(super) fn new(fs: &'a Fs, path: &'a str, id: Id) -> VersionWatch<'a> {
+        VersionWatch { fs, path, id, place: None, is_at_path: false, governing: Governing::default() }
+    }
+
+    pub(super) fn name(&self) -> String {
+        format!("{}@{}", self.path, self.id.number)
+    }
+
+    /// Fails unless its policies are known afterwards.
+    pub(super) async fn refresh(&mut self) -> Result<()> {
+        let found = match self.fs.locate(join(self.path, self.id.number)).await.map_err(Error::from) {
+            Err(error) if error.is_transient() || self.place.is_none() => return Err(error),
+            found => found.ok().filter(|dir| dir.found.btime == self.id.created),
+        };
+        self.is_at_path = found.is_some();
+
+        let gone = || Error::NotFound(format!("{} has been replaced", self.name()));
+        let (volume, ino) = found.map(|dir| (dir.volume, dir.found.ino)).or(self.place.clone()).ok_or_else(gone)?;
+        let answer = volume.governing(self.fs.cred(), &[ino]).await.at(self.path);
+        match answer.map(|mut all| all.pop().flatten()) {
+            Ok(Some(now)) => self.governing = now,
+            Err(error) if self.is_at_path => return Err(error),
+            _ if self.place.is_none() => return Err(gone()),
+            _ => self.add_policies_of_path().await,
+        }
+        self.place = Some((volume, ino));
+        Ok(())
+    }
+
+    /// A version that is gone keeps the policies that it had.
+    async fn add_policies_of_path(&mut self) {
+        let Ok(path) = governing(self.fs, self.path).await else { return };
+        let known = &mut self.governing;
+        for (list, more) in [(&mut known.attached, path.attached), (&mut known.strict, path.strict)] {
+            list.extend(more);
+            list.sort();
+            list.dedup();
+        }
+    }
+
+    pub(super) fn is_governed(&self) -> bool {
+        !self.governing.attached.is_empty() || !self.governing.strict.is_empty()
+    }
+
+    /// Once its directory is gone, only the record tells an erasure from a retirement.
+    pub(super) async fn is_erased(&self, digest: &str) -> Result<bool> {
+        if self.governing.is_erased || self.is_at_path {
+            return Ok(self.governing.is_erased);
+        }
+        Ok(Erasure::find(self.fs, self.path, self.id.number, Some(digest)).await?.is_some())
+    }
+}

@@ -1,0 +1,84 @@
+//! What endpoints, promotions and the catalog make of approvals, policies and erasures.
+
+use serde_json::json;
+use weft_tests::{Cluster, wait_for};
+
+use super::endpoint::{COMMAND, ECHO, Endpoint, publish};
+
+#[test]
+#[ignore = "system tier: needs Python"]
+fn an_endpoint_follows_approvals_policies_and_erasures() {
+    let cluster = Cluster::start_secure(1);
+    let shell = &cluster.shell();
+    shell.run("weft volume create v; weft user add ben --uids '*' --out ben");
+    publish(shell, "/v/m", 2);
+    shell.run(
+        "weft model alias /v/m champion --remove
+        weft policy create p --read r:admin --write r:admin; weft policy attach p /v/m",
+    );
+
+    let endpoint = Endpoint::start(shell, "/v/m", &format!("--log-topic calls {COMMAND} 2>warnings"));
+    let status = |headers: &str| endpoint.post("/", headers, "").status;
+    endpoint.wait_for_version(ECHO, 2);
+    assert_eq!(shell.run("stat -c %a .cache/serve/*; grep -c -e --strict warnings"), "700\n1");
+
+    shell.run("weft model protect /v/m champion --approvers r:admin");
+    wait_for("the end of the unapproved version", || status("") == 503);
+    shell.run("weft model alias /v/m champion 1");
+    endpoint.wait_for_version(ECHO, 1);
+
+    let [admin, ben] = ["", "--credential ben"].map(|user| {
+        let key = shell.json(&format!("weft {user} key create --json"));
+        let [id, secret] = ["access_key", "secret_key"].map(|name| key[name].as_str().unwrap());
+        format!("Authorization: Bearer {id}:{secret}\r\n")
+    });
+    let consume = || shell.run("weft --credential ben stream consume calls --from-beginning || echo closed");
+    assert_ne!(consume(), "closed");
+    shell.run("weft policy set p --strict");
+    wait_for("the need for a key", || status("") == 401);
+    assert_eq!([status(&admin), status(&ben)], [200, 403]);
+    wait_for("the log to inherit", || consume() == "closed");
+
+    shell.run("weft model erase /v/m@1 --reason request");
+    wait_for("the end of the erased version", || status(&admin) == 503 && shell.run("ls .cache/serve").is_empty());
+}
+
+#[test]
+fn a_swap_of_volumes_reports_the_protected_aliases_that_it_moves() {
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell();
+    shell.run(
+        "weft volume create v; echo 1 >f; weft model publish f /v/m --alias champion
+        weft snapshot create v@s; echo 2 >f; weft model publish f /v/m --alias champion
+        for alias in champion unset; do weft model protect /v/m $alias --approvers g:ops; done",
+    );
+
+    for (command, change) in [
+        ("snapshot rollback v@s --keep old", "from version 2 to version 1"),
+        ("volume promote old --as v", "from version 1 to version 2"),
+    ] {
+        let said = shell.run(&format!("weft {command} --discard-releases 2>&1"));
+        assert!(said.contains(&format!("@champion has moved {change}")) && !said.contains("unset"), "{said}");
+        assert_eq!(shell.run("weft audit --path /v/m").matches(change).count(), 1);
+    }
+}
+
+#[test]
+fn only_readers_see_a_first_row_that_may_be_a_record() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        r"weft user add ben --uids '*' --out ben; weft mkdir /risk; printf 'Ann,insolvent\nBob,sound\n' >a.csv
+        weft policy create p --read r:admin --write r:admin --strict; weft policy attach p /risk
+        weft dataset publish a.csv /risk/d; weft dataset publish a.csv /derived --input /risk/d@1",
+    );
+
+    let ben = admin.clone().with("WEFT_CREDENTIAL", admin.directory.join("ben"));
+    assert_eq!(ben.json("weft catalog search insolvent --json"), json!([]));
+    for path in ["/risk/d", "/derived"] {
+        let show = format!("weft catalog show {path} --json");
+        let entry = ben.json(&show);
+        assert_eq!(json!([entry["access"], entry["policies"], entry["columns"]]), json!([false, ["p"], []]));
+        assert_eq!(admin.json(&show)["columns"][1]["name"], "insolvent");
+    }
+}
