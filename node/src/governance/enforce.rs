@@ -25,6 +25,7 @@ use weft_core::view::{View, ViewError};
 use weft_proto::pb;
 use weft_proto::trust::Who;
 
+use super::accesses::{classify_held, classify_op};
 use super::report::Reporter;
 use super::{Resource, Turn};
 use crate::env::Clock;
@@ -66,7 +67,10 @@ pub(crate) struct Request<'a> {
     /// The names of the strict policies.
     pub(super) strict: Arc<[String]>,
     level: FeatureLevel,
-    gateway: bool,
+    pub(super) gateway: bool,
+    /// The text of its [`weft_core::governance::audit::Origin`].
+    pub(super) origin: String,
+    pub(super) reports_reads: bool,
     /// The version of the client's cluster map.
     pub(super) map_version: u64,
 }
@@ -125,6 +129,8 @@ impl Enforcer {
             strict: self.strict(),
             level,
             gateway,
+            origin: envelope.map(|envelope| envelope.origin.clone()).unwrap_or_default(),
+            reports_reads: envelope.is_some_and(|envelope| envelope.reports_reads),
             map_version,
         };
         who.node().is_none().then(request)
@@ -175,6 +181,7 @@ impl Request<'_> {
         if let Ok(answer) = &mut answer {
             judge.screen_files(query, answer)?;
         }
+        self.classify_query(query, &mut judge.notes);
         Ok((answer, Some(Verdict { space, notes: judge.notes, withhold_data: judge.withhold_data })))
     }
 
@@ -243,6 +250,7 @@ impl Request<'_> {
             let mut judge = self.judge(view, &guard, &caller.cred);
             let allowed = allowed.and(self.check_level()).and(judge.op(caller.client, op)?);
             let allowed = allowed.map(|()| judge.prerequisite());
+            classify_op(op, &mut judge.notes);
             Ok((judge.notes, allowed))
         };
 
@@ -289,7 +297,7 @@ impl Request<'_> {
             (decided, _) if decided.iter().any(Result::is_err) => group.read(decide).await?,
             allowed => allowed,
         };
-        notes.iter().for_each(|note| self.note(group, note));
+        classify_held(items, &decided, notes).iter().for_each(|note| self.note(group, note));
         Ok(decided)
     }
 
@@ -425,34 +433,15 @@ impl Request<'_> {
         }
     }
 
-    fn note(&self, group: &Group, note: &Note) {
-        let reporter = &self.enforcer.reporter;
-        let stream = || (self.user.id, self.volume, note.action, note.policies.clone());
-        // A request may have been decided under earlier rules than the window's.
-        let rules = self.enforcer.rules().version;
-        if self.user.name.is_empty() || !reporter.admit(stream(), note, self.enforcer.clock.now().secs, rules) {
-            return;
-        }
-
-        let right = if note.right == Right::Read { "read" } else { "write" };
-        let detail = match note.action {
-            action::DENIED if note.policies.is_empty() => format!("{right}, by file permissions"),
-            action::DENIED | action::WOULD_DENY => format!("{right}, by policy {}", note.policies),
-            _ => format!("under policy {}{}", note.policies, if self.gateway { ", as a gateway" } else { "" }),
-        };
-        if let Some(event) = self.event(group, &note.target, note.action, detail) {
-            reporter.list(&stream(), event);
-        }
-    }
-
     /// `None` below the feature level that has an audit trail.
     pub(super) fn event(&self, group: &Group, target: &Target, action: &str, detail: String) -> Option<Event> {
-        group.level().ok().filter(|level| *level >= FeatureLevel::GOVERNANCE)?;
+        let level = group.level().ok().filter(|level| *level >= FeatureLevel::GOVERNANCE)?;
         let path = group.read_local(|view| guard::path_of(view, self.volume, target)).ok()?;
         let tenant = Some(self.tenant()).filter(|tenant| tenant.0 != 0).unwrap_or(self.user.tenant);
         let time_ms = self.enforcer.clock.now().millis();
         let user = self.user.name.clone();
-        Some(Event { time_ms, user, tenant, action: action.into(), volume: self.volume, path, detail })
+        let event = Event { time_ms, user, tenant, action: action.into(), volume: self.volume, path, detail };
+        Some(if level >= FeatureLevel::REFERENCES { event.with_origin(&self.origin) } else { event })
     }
 
     pub(super) fn judge<'a>(&'a self, view: &'a dyn View, guard: &'a Guard, cred: &'a Cred) -> Judge<'a> {
@@ -472,7 +461,7 @@ impl Request<'_> {
 
     /// The same request, about another volume.
     pub(super) fn for_volume(&self, volume: VolumeId) -> Self {
-        Request { volume, rules: self.rules.clone(), strict: self.strict.clone(), ..*self }
+        Request { volume, rules: self.rules.clone(), strict: self.strict.clone(), origin: self.origin.clone(), ..*self }
     }
 
     /// The volume's tenant.

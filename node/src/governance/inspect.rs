@@ -102,6 +102,9 @@ impl Request<'_> {
                 let (path, next) = group.read(|view| self.judging(view, cred, find)).await??;
                 Ok(GovernAnswer::Heir { path, next })
             }
+            VolumeAsk::ReportReads { epoch, reads } => {
+                Box::pin(self.record_reads(group, cred, epoch, &reads)).await.map(|()| GovernAnswer::Done)
+            }
             VolumeAsk::Attachments => {
                 let list = |view: &dyn View| {
                     let Some((_, record)) = Guard::of_volume(view, self.volume)? else { return Ok(None) };

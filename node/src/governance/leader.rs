@@ -160,6 +160,10 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
             }
             Ok(GovernAnswer::Entries(page))
         }
+        GovernAsk::AuditArchive => {
+            group.level()?.require(FeatureLevel::REFERENCES)?;
+            audit::AuditArchive::read(view).map(GovernAnswer::AuditArchive)
+        }
         GovernAsk::AuditFrom { changes, from } => {
             let page = audit::page_from(view, caller.as_ref(), changes, from);
             page.map(|(events, next)| GovernAnswer::NumberedEvents { events, next })

@@ -1,7 +1,9 @@
 //! A node's part in governance (`docs/internals/governance.md`): it keeps a copy of the rules, enforces them as a
 //! group's leader, shares itself between tenants, and reports to the audit trail.
 
+mod accesses;
 mod aliases;
+mod archive;
 mod attach;
 mod below;
 mod catalog;

@@ -1,10 +1,10 @@
 //! Sends a node's events to the audit trail. Accesses are coalesced and batched; a change is sent at once.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use weft_core::access::guard::Note;
 use weft_core::governance::audit::{Event, MAX_BATCH};
 use weft_core::governance::{Change, GovernAnswer, GovernAsk};
 use weft_core::refusal::Refusal;
@@ -12,10 +12,10 @@ use weft_proto::convert::Envelope;
 use weft_proto::pb::site_server::Site;
 use weft_proto::{pb, status};
 
-use super::window::{Stream, Window};
+use super::window::{Access, Window};
 use crate::site::service::SiteService;
 
-/// Beyond this many unsent events, further accesses are dropped and logged.
+/// Beyond this many unsent events, further accesses are dropped, logged and counted.
 const MAX_QUEUED: usize = 20_000;
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -24,22 +24,30 @@ pub(super) struct Reporter {
     window: Mutex<Window>,
     queue: Mutex<VecDeque<Event>>,
     sending: tokio::sync::Mutex<()>,
+    /// The dropped events that the trail does not mention yet.
+    dropped: AtomicU64,
 }
 
 impl Reporter {
     pub(super) fn new(site: SiteService) -> Reporter {
-        Reporter { site, window: Mutex::default(), queue: Mutex::default(), sending: tokio::sync::Mutex::default() }
+        Reporter {
+            site,
+            window: Mutex::default(),
+            queue: Mutex::default(),
+            sending: tokio::sync::Mutex::default(),
+            dropped: AtomicU64::new(0),
+        }
     }
 
     /// Whether an access is the first of its kind in this window, and is to be listed. See [`Window::admit`].
-    pub(super) fn admit(&self, stream: Stream, note: &Note, now: i64, rules: u64) -> bool {
+    pub(super) fn admit(&self, access: &Access, now: i64, rules: u64) -> bool {
         self.advance(now, rules);
-        self.window.lock().admit(stream, note)
+        self.window.lock().admit(access)
     }
 
     /// Records an access that was admitted.
-    pub(super) fn list(&self, stream: &Stream, event: Event) {
-        self.window.lock().listed(stream, &event);
+    pub(super) fn list(&self, access: &Access, event: Event) {
+        self.window.lock().listed(access, &event);
         self.push(event);
     }
 
@@ -47,6 +55,17 @@ impl Reporter {
     pub(super) fn advance(&self, now: i64, rules: u64) {
         let counts = self.window.lock().advance(now, rules);
         counts.into_iter().for_each(|event| self.push(event));
+
+        if self.dropped.load(Ordering::Relaxed) > 0 && self.check_room().is_ok() {
+            let count = self.dropped.swap(0, Ordering::Relaxed);
+            let detail = format!("{count} records are only in a node's log: the system group did not keep up");
+            self.push(Event { time_ms: now * 1000, action: "audit-dropped".into(), detail, ..Event::default() });
+        }
+    }
+
+    /// Backpressure for the reads that clients report, well before events are dropped.
+    pub(super) fn check_room(&self) -> Result<(), Refusal> {
+        if self.queue.lock().len() < MAX_QUEUED / 2 { Ok(()) } else { Err(Refusal::Busy { retry_after_ms: 200 }) }
     }
 
     pub(super) fn push(&self, event: Event) {
@@ -54,6 +73,7 @@ impl Reporter {
         if queue.len() < MAX_QUEUED || event.is_change() && queue.len() < 2 * MAX_QUEUED {
             queue.push_back(event.bounded());
         } else {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
             tracing::error!(?event, "an audit event was dropped: the system group is not keeping up");
         }
     }

@@ -1,10 +1,9 @@
 //! Coalesces accesses for the audit trail: in each window the first paths are listed, and the others are counted.
+//! Reads are counted by directory, and the first in each is always listed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use weft_core::access::guard::{Note, Target};
-use weft_core::governance::Right;
 use weft_core::governance::audit::Event;
 use weft_core::ids::{PrincipalId, VolumeId};
 
@@ -12,11 +11,21 @@ use weft_core::ids::{PrincipalId, VolumeId};
 const WINDOW_S: i64 = 60;
 /// The paths that are listed in one window for one stream.
 const LISTED_PATHS: usize = 64;
+/// The same for reads. Naming a file takes a search of its directory.
+const LISTED_READS: usize = 256;
 /// Beyond this many paths in all streams, a repeated access to a further path counts again.
 const REMEMBERED_PATHS: usize = 1 << 20;
 
 /// A user, a volume, an action and the policies.
 pub(super) type Stream = (PrincipalId, VolumeId, &'static str, String);
+
+pub(super) struct Access {
+    pub(super) stream: Stream,
+    /// The [`fingerprint`] of its target and its origin.
+    pub(super) path: u64,
+    /// For a read, that of its directory and its origin.
+    pub(super) directory: Option<u64>,
+}
 
 #[derive(Default)]
 pub(super) struct Window {
@@ -30,30 +39,42 @@ pub(super) struct Window {
 struct Seen {
     paths: BTreeSet<u64>,
     count: usize,
+    /// By [`Access::directory`].
+    tallies: BTreeMap<Option<u64>, Tally>,
+}
+
+#[derive(Default)]
+struct Tally {
+    unlisted: u64,
     last_listed: Option<Event>,
 }
 
 impl Window {
     /// Counts an access unless it repeats one, and returns whether to list it.
-    pub(super) fn admit(&mut self, stream: Stream, note: &Note) -> bool {
-        let seen = self.streams.entry(stream).or_default();
-        let path = fingerprint(note);
-        if seen.paths.contains(&path) {
+    pub(super) fn admit(&mut self, access: &Access) -> bool {
+        let seen = self.streams.entry(access.stream.clone()).or_default();
+        if seen.paths.contains(&access.path) {
             return false;
         }
 
         seen.count += 1;
-        if seen.count <= LISTED_PATHS || self.remembered < REMEMBERED_PATHS {
-            seen.paths.insert(path);
+        let limit = if access.directory.is_some() { LISTED_READS } else { LISTED_PATHS };
+        let is_listed = seen.count <= limit || !seen.tallies.contains_key(&access.directory);
+        seen.tallies.entry(access.directory).or_default().unlisted += u64::from(!is_listed);
+
+        if is_listed || self.remembered < REMEMBERED_PATHS {
+            seen.paths.insert(access.path);
             self.remembered += 1;
         }
-        seen.count <= LISTED_PATHS
+        is_listed
     }
 
-    /// Keeps a listed event as the pattern of its stream's count.
-    pub(super) fn listed(&mut self, stream: &Stream, event: &Event) {
-        if let Some(seen) = self.streams.get_mut(stream) {
-            seen.last_listed = Some(event.clone());
+    /// Keeps a listed event as the pattern of its count.
+    pub(super) fn listed(&mut self, access: &Access, event: &Event) {
+        if let Some(seen) = self.streams.get_mut(&access.stream)
+            && let Some(tally) = seen.tallies.get_mut(&access.directory)
+        {
+            tally.last_listed = Some(event.clone());
         }
     }
 
@@ -65,43 +86,71 @@ impl Window {
         }
 
         let ended = std::mem::replace(self, Window { id, ..Window::default() });
-        let counted = ended.streams.into_values().filter(|seen| seen.count > LISTED_PATHS);
-        counted.filter_map(|seen| Some(seen.last_listed?.for_further((seen.count - LISTED_PATHS) as u64))).collect()
+        let tallies = ended.streams.into_values().flat_map(|seen| seen.tallies);
+        tallies.filter_map(|(directory, tally)| tally.into_event(directory.is_some())).collect()
     }
 }
 
-fn fingerprint(note: &Note) -> u64 {
-    let Target { epoch, ino, name } = &note.target;
+impl Tally {
+    fn into_event(self, is_of_directory: bool) -> Option<Event> {
+        if self.unlisted == 0 {
+            return None;
+        }
+
+        let mut event = self.last_listed?;
+        if !is_of_directory {
+            // The accesses may have had several.
+            event.take_origin();
+            return Some(event.for_further(self.unlisted));
+        }
+
+        // The root keeps its slash, since an empty path means the whole volume.
+        let path = event.path[..event.path.rfind('/')?.max(1)].to_string();
+        Some(Event { path, ..event.for_further(self.unlisted) })
+    }
+}
+
+pub(super) fn fingerprint(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
-    (epoch.map(|epoch| epoch.0), ino.0, name.as_ref().map(|name| name.as_bytes()), note.right == Right::Read)
-        .hash(&mut hasher);
+    value.hash(&mut hasher);
     hasher.finish()
 }
 
 #[cfg(test)]
 mod tests {
     use weft_core::governance::audit::action::READ;
-    use weft_core::ids::Ino;
 
     use super::*;
+
+    fn is_listed(window: &mut Window, path: u64, directory: Option<u64>) -> bool {
+        let access = Access { stream: (PrincipalId(1), VolumeId(1), READ, String::new()), path, directory };
+        let is_listed = window.admit(&access);
+        if is_listed {
+            let path = format!("/{}/{path}", directory.unwrap_or(0));
+            window.listed(&access, &Event { path, detail: "under policy p".into(), ..Event::default() });
+        }
+        is_listed
+    }
 
     #[test]
     fn each_path_is_listed_or_counted_once() {
         let mut window = Window::default();
-        let stream = (PrincipalId(1), VolumeId(1), READ, String::new());
-        let mut listed = 0;
-        for ino in (0..200).chain(0..200) {
-            let target = Target { epoch: None, ino: Ino(ino), name: None };
-            if window.admit(stream.clone(), &Note { target, right: Right::Read, action: READ, policies: String::new() })
-            {
-                window.listed(&stream, &Event { detail: "under policy p".into(), ..Event::default() });
-                listed += 1;
-            }
-        }
+        let listed = (0..200).chain(0..200).filter(|path| is_listed(&mut window, *path, None)).count();
 
         assert_eq!((listed, window.advance(59, 0)), (64, Vec::new()));
         let counts = window.advance(60, 0);
         assert!(counts.len() == 1 && counts[0].is_count());
         assert_eq!(counts[0].detail, "136 further paths: under policy p");
+    }
+
+    #[test]
+    fn each_directory_that_is_read_is_named_in_each_minute() {
+        let mut window = Window::default();
+        assert_eq!((0..300).filter(|path| is_listed(&mut window, *path, Some(1))).count(), LISTED_READS);
+        assert!(is_listed(&mut window, 300, Some(2)));
+
+        let counts: Vec<_> = window.advance(60, 0).into_iter().map(|count| [count.path, count.detail]).collect();
+        assert_eq!(counts, [["/1", "44 further paths: under policy p"]]);
+        assert!(is_listed(&mut window, 300, Some(2)));
     }
 }

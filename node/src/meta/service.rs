@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use weft_core::access::guard;
 use weft_core::entry::Command;
+use weft_core::governance::audit::Origin;
 use weft_core::ids::{ClientId, GroupId, Ino, PrincipalId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::{LEASE_MS, MAX_WRITE_LEASES};
@@ -30,7 +31,7 @@ use weft_core::view::{View, ViewError};
 use weft_proto::convert::{self, Envelope};
 use weft_proto::link::MESSAGE_LIMIT;
 use weft_proto::pb::meta_server::{Meta, MetaServer};
-use weft_proto::trust::Who;
+use weft_proto::trust::{Peer, Who};
 use weft_proto::{pb, status};
 
 use super::disk_space;
@@ -693,8 +694,14 @@ pub(super) async fn admitted<Q, A, F: Future<Output = Result<A, Refusal>>>(
     work: impl FnOnce(Who, Q) -> F,
 ) -> Result<A, Refusal> {
     let who = auth::who(&request);
+    let from = request.extensions().get::<Peer>().and_then(|peer| peer.from);
     let mut wire = request.into_inner();
     auth::admit(&who, envelope(&mut wire))?;
+
+    if let Some(envelope) = envelope(&mut wire) {
+        let peer = from.map(|from| from.ip().to_canonical().to_string()).unwrap_or_default();
+        envelope.origin = Origin::parse(&envelope.origin).seen_from(peer).to_string();
+    }
     work(who, wire).await
 }
 

@@ -301,6 +301,9 @@ impl SiteCommand {
                 change: Change::RequestLift { .. } | Change::Lifted { .. } | Change::DecideLift { .. },
                 ..
             } => FeatureLevel::REFERENCES,
+            SiteCommand::Govern { change: Change::SetAuditArchive { .. } | Change::AgeAuditArchive { .. }, .. } => {
+                FeatureLevel::REFERENCES
+            }
             SiteCommand::Govern { change: Change::HoldPin { .. } | Change::SetMirrorDependents { .. }, .. } => {
                 FeatureLevel::REFERENCES
             }

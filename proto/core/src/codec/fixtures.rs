@@ -26,7 +26,7 @@ use crate::access::guard::{DirLookup, Junction, Junctions, SourceCopies, Version
 use crate::access::principal::Principal;
 use crate::entry::{Caller, Command, Cred, Entry};
 use crate::governance::Governing;
-use crate::governance::audit::{Event, RingDates, RingIndex};
+use crate::governance::audit::{AuditArchive, Event, RingDates, RingIndex};
 use crate::governance::catalog::{CatalogEntry, ReplacedVolume};
 use crate::governance::erasures::Erasure;
 use crate::governance::hints::{Birth, ReleaseIdentity};
@@ -173,7 +173,7 @@ fn formats() -> Vec<Format> {
         Tenant TenantUpdate Tier TierId TierRule Timestamp Token Transfer TransferStats TrashCommand TrustCommand
         TrustConfig TrustOutcome TrustRecord Unneeded User Volume VolumeAsk WriteBackItem XattrMode XattrName
         DirLookup Junction Junctions RingDates Fence FencedCommand Promotion PromotionCommand PromotionStage
-        ReplacedVolume SourceCopies VersionTrace RestrictionCursor
+        AuditArchive ReplacedVolume SourceCopies VersionTrace RestrictionCursor
         Lift LiftAsk LiftRequest Product
         Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent SnapshotHold
         Claim Handover Lineage Marks Role Stance Takeover SlotSwap
@@ -220,6 +220,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_dependents(SlotId(7), ino) site_dependent(SlotId(7), ino, 8) site_protections(SlotId(7)) site_proposal(7)
         site_erasure(7, 8, 9) site_ring_index(true) site_user_event_count(true, 7) site_user_event(true, 7, 8)
         site_busiest_user(true, 7, 8) site_former_slot(volume, 7) holds() intake() staged(7, &inode)
+        site_audit_archive() site_archived_event(true, 7, 8)
         site_ring_dates(true) site_next_access(7) site_user_start(user) site_swap(volume, 7) future_times()
         received(space, chunk) site_import() site_last_backup() site_retention() site_deleted(volume)
         site_deferred_event(7) site_standby(SiteId(7)) carried(volume) locator(space, chunk) site_tier(TierId(7))

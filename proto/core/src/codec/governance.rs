@@ -2,7 +2,7 @@
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
 use crate::access::guard::{DirLookup, Junction, Junctions, SourceCopies, VersionTrace, LiftAsk, Product};
-use crate::governance::audit::{Event, RingDates, RingIndex};
+use crate::governance::audit::{AuditArchive, Event, RingDates, RingIndex};
 use crate::governance::catalog::{CatalogEntry, ReplacedVolume};
 use crate::governance::erasures::Erasure;
 use crate::governance::hints::{Birth, ReleaseIdentity};
@@ -78,6 +78,8 @@ code_enum!(Change {
     161 => RequestLift { by, lift },
     162 => Lifted { by, lift },
     163 => DecideLift { id, state },
+    100 => SetAuditArchive { retention_s, max_records },
+    101 => AgeAuditArchive { age_s },
 });
 code_enum!(GovernAsk {
     1 => Change(change),
@@ -97,6 +99,7 @@ code_enum!(GovernAsk {
     65 => ReceivedProtections { slot, token },
     90 => StrictPolicies,
     161 => LiftRequests,
+    100 => AuditArchive,
 });
 code_enum!(VolumeAsk {
     1 => Inspect(inos),
@@ -136,6 +139,7 @@ code_enum!(VolumeAsk {
     164 => FindHeir { policy, after },
     110 => MovedAliases { former, protections },
     111 => InspectVersions { user, versions },
+    100 => ReportReads { epoch, reads },
 });
 code_enum!(GovernAnswer {
     1 => Done,
@@ -169,6 +173,7 @@ code_enum!(GovernAnswer {
     162 => Products { list, next },
     164 => Heir { path, next },
     110 => MovedAliases(all),
+    100 => AuditArchive(archive),
 });
 code_struct!(Governing { attached, inherited, strict, is_erased });
 code_struct!(Inherited { policy, input, is_lifted });
@@ -187,6 +192,7 @@ code_struct!(SnapshotHold { epoch, uid, holder });
 code_struct!(PinUsage { uid, pins, held_bytes });
 code_struct!(RemoteDependent { input, path, version });
 code_struct!(MirrorDependents { site, mirror, volume, slot, dependents });
+code_struct!(AuditArchive { retention_s, max_records, accesses, changes, dropped, age_s, dropped_age_s });
 code_struct!(RingDates { ordered_from, earlier_max_ms, later_max_ms });
 code_struct!(RingIndex { len, backlog_start, backlog_end });
 code_struct!(Protection { path, alias, approvers });

@@ -97,6 +97,10 @@ pub enum Change {
     Lifted { by: PrincipalId, lift: Box<Lift> },
     /// Denies or withdraws a request for a lift. Needs feature level 12.
     DecideLift { id: u64, state: RequestState },
+    /// Changes the given settings of the audit archive. Governors of the cluster only; needs feature level 12.
+    SetAuditArchive { retention_s: Option<u64>, max_records: Option<u64> },
+    /// Advances the audit archive's age, and purges a batch of its events. Nodes only; needs feature level 12.
+    AgeAuditArchive { age_s: u64 },
 }
 
 impl Change {
@@ -104,6 +108,7 @@ impl Change {
     pub fn is_frequent(&self) -> bool {
         matches!(self, Change::Record(_) | Change::Catalog { .. } | Change::Published { .. } | Change::Depend { .. })
             || matches!(self, Change::HoldPin { .. } | Change::SetMirrorDependents { .. })
+            || matches!(self, Change::AgeAuditArchive { .. })
     }
 }
 
@@ -171,6 +176,9 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
         Change::Request { policy, path, reason, seconds } => requests::create(&mut cx, policy, path, reason, *seconds)?,
         Change::Decide { id, state } => requests::decide(&mut cx, *id, *state)?,
         Change::SetTenant { name, create, update } => cx.set_tenant(name, *create, update)?,
+        Change::SetAuditArchive { retention_s, max_records } => {
+            audit::archive::configure(&mut cx, *retention_s, *max_records)?
+        }
         Change::DeleteTenant { name } => cx.delete_tenant(name)?,
         Change::Propose(change) => proposals::create(&mut cx, change)?,
         Change::DecideProposal { id, state } => proposals::decide(&mut cx, *id, *state)?,
@@ -182,6 +190,7 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
             Refusal::check_size("the list of events", events.len() as u64, MAX_BATCH as u64)?;
             events.iter().try_for_each(|event| audit::append(&mut cx, event.clone()))?;
         }
+        Change::AgeAuditArchive { age_s } => audit::archive::age(cx.out, *age_s)?,
         Change::Allocate { volume, bytes } => cx.allocate(*volume, *bytes)?,
         Change::Catalog { id, entry } => catalog::set(&mut cx, *id, entry.as_ref())?,
         Change::Published { ledger, version } => releases::published(cx.out, *ledger, *version)?,

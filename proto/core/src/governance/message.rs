@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::audit::Event;
+use super::audit::{AuditArchive, Event};
 use super::catalog::{CatalogEntry, EntryId};
 use super::erasures::Erasure;
 use super::hints::{Birth, ReleaseIdentity};
@@ -59,6 +59,8 @@ pub enum GovernAsk {
     StrictPolicies,
     /// `LiftRequests`; see [`super::lifts::list`]. Needs feature level 12.
     LiftRequests,
+    /// `AuditArchive`. Needs feature level 12.
+    AuditArchive,
 }
 
 /// A request to the leader of a volume's group.
@@ -155,6 +157,8 @@ pub enum VolumeAsk {
     Cover { dir: Birth, inherited: Inherited },
     /// `Heir`; see [`crate::access::guard::Judge::find_heir`]. Nodes before feature level 12 lack it.
     FindHeir { policy: String, after: u64 },
+    /// `Done`. Audits the caller's reads, each as a directory and an inode in it. Nodes before feature level 12 lack it.
+    ReportReads { epoch: Option<Epoch>, reads: Vec<(Ino, Ino)> },
 }
 
 /// The answer to an [`GovernAsk`] or a [`VolumeAsk`].
@@ -222,6 +226,8 @@ pub enum GovernAnswer {
     Products { list: Vec<Product>, next: Bytes },
     /// A path if one was found, and the position to go on from, which is 0 at the end.
     Heir { path: Option<String>, next: u64 },
+    /// Its settings and its state.
+    AuditArchive(AuditArchive),
 }
 
 /// The policies of an inode, and where each comes from.

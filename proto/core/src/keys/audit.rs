@@ -49,6 +49,21 @@ pub(crate) fn site_next_access(change: u64) -> Bytes {
     index(true, 6).u64(change).done()
 }
 
+/// The settings and the state of the archive.
+pub(crate) fn site_audit_archive() -> Bytes {
+    Key::of(SITE).u8(173).done()
+}
+
+/// The events that have left a ring, by the archive's age at that time.
+pub(crate) fn site_archived_events(ring: bool) -> KeyRange {
+    prefixed(&Key::of(SITE).u8(174).u8(ring.into()).done())
+}
+
+/// One of [`site_archived_events`].
+pub(crate) fn site_archived_event(ring: bool, age_s: u64, position: u64) -> Bytes {
+    Key::of(SITE).u8(174).u8(ring.into()).u64(age_s).u64(position).done()
+}
+
 /// The next positions in both rings when a user was added.
 pub(crate) fn site_user_start(user: PrincipalId) -> Bytes {
     Key::of(SITE).u8(169).u8(2).u64(user.0).done()

@@ -18,6 +18,7 @@ mod locks;
 mod paths;
 mod place;
 mod products;
+mod reads;
 mod requests;
 mod scope;
 mod staging;
@@ -55,6 +56,7 @@ pub use locate::{DirLookup, Junction, Junctions, VisiblePath};
 pub use locks::LockRights;
 pub use paths::{attachments, byte_quota, is_ledger, path_of};
 pub use products::{Product, UnreadProduct};
+pub use reads::ReadFacts;
 pub(crate) use requests::check_write_back;
 pub use requests::target_of;
 

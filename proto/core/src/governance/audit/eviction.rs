@@ -8,9 +8,11 @@ use std::ops::ControlFlow;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Event, first_in};
+use super::{Event, archive, first_in};
 use crate::codec;
 use crate::keys::{self, KeyRange};
+use crate::level::FeatureLevel;
+use crate::machine::has_level;
 use crate::namespace::records::{self, damaged};
 use crate::view::{Overlay, View, ViewError};
 
@@ -61,10 +63,10 @@ fn evict(out: &mut Overlay<'_>, ring: bool) -> Result<(), ViewError> {
     let user = first_value(out, keys::site_busiest_users(ring))?;
     let position = first_value(out, keys::site_user_events(ring, user))?;
 
-    out.remove(keys::site_event(ring, position));
     out.remove(keys::site_user_event(ring, user, position));
-    if ring && out.get(&keys::site_next_access(position))?.is_some() {
-        out.remove(keys::site_next_access(position));
+    match has_level(out, FeatureLevel::REFERENCES)? {
+        true => archive::admit(out, ring, position)?,
+        false => super::remove(out, ring, position)?,
     }
     count(out, ring, user, -1)
 }

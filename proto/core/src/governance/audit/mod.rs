@@ -1,7 +1,9 @@
 //! The audit trail: two replicated rings of events, so that accesses never displace changes.
 
+pub(super) mod archive;
 mod dates;
 mod eviction;
+mod origin;
 mod owners;
 mod read;
 #[cfg(test)]
@@ -9,8 +11,10 @@ mod tests;
 
 use std::ops::{ControlFlow, Range};
 
+pub use self::archive::AuditArchive;
 pub(crate) use self::dates::RingDates;
 pub(crate) use self::eviction::RingIndex;
+pub use self::origin::Origin;
 pub(crate) use self::owners::{date_swap, note_swap, note_user};
 pub use self::read::{page, page_from, ranked_page};
 use super::Counters;
@@ -38,8 +42,14 @@ const FURTHER: &str = " further paths: ";
 
 /// The actions of the ring of accesses. All others are changes.
 pub mod action {
-    /// Data under a policy was read.
+    /// The contents of a governed or released file were read. Below feature level 12, also [`OPEN`] and [`INSPECT`].
     pub const READ: &str = "read";
+    /// A client got the means to read a governed file: it opened the file, or fetched it ahead.
+    pub const OPEN: &str = "open";
+    /// Under a policy, a directory was listed, an extended attribute was read, or the right to read was checked.
+    pub const INSPECT: &str = "inspect";
+    /// A name under a policy was removed. Below feature level 12 that is a [`WRITE`].
+    pub const DELETE: &str = "delete";
     /// Data under a policy was changed.
     pub const WRITE: &str = "write";
     /// A policy or a file's permissions denied a request.
@@ -72,8 +82,8 @@ pub struct Event {
 impl Event {
     /// Whether it belongs to the ring of changes.
     pub fn is_change(&self) -> bool {
-        use action::{DENIED, READ, SEARCH, WOULD_DENY, WRITE};
-        ![READ, WRITE, DENIED, WOULD_DENY, SEARCH].contains(&self.action.as_str())
+        use action::{DELETE, DENIED, INSPECT, OPEN, READ, SEARCH, WOULD_DENY, WRITE};
+        ![READ, OPEN, INSPECT, WRITE, DELETE, DENIED, WOULD_DENY, SEARCH].contains(&self.action.as_str())
     }
 
     /// The record of `count` accesses like this one, anywhere in its volume, whose paths are not listed.
@@ -82,7 +92,7 @@ impl Event {
         Event { path: String::new(), detail: format!("{count}{FURTHER}{}", self.detail), ..self }
     }
 
-    /// Whether it is a result of [`Event::for_further`].
+    /// Whether it is a result of [`Event::for_further`]. If it has a path, it counts files of that directory.
     pub fn is_count(&self) -> bool {
         self.detail.split_once(FURTHER).is_some_and(|(count, _)| count.parse::<u64>().is_ok())
     }
@@ -133,6 +143,14 @@ pub(crate) fn advance(out: &mut Overlay<'_>, now: Timestamp, skip: u64) -> Resul
         *next = if may_skip && *next > highest { next.saturating_add(skip) } else { lowest.max(*next) };
     }
     out.put(keys::site_counters(), codec::encode(&counters));
+    Ok(())
+}
+
+fn remove(out: &mut Overlay<'_>, changes: bool, position: u64) -> Result<(), ViewError> {
+    out.remove(keys::site_event(changes, position));
+    if changes && out.get(&keys::site_next_access(position))?.is_some() {
+        out.remove(keys::site_next_access(position));
+    }
     Ok(())
 }
 

@@ -197,6 +197,26 @@ fn positions_move_on_after_a_clock_that_was_ahead() {
     assert_eq!(start(day(0)), ahead + 77);
 }
 
+#[test]
+fn evicted_events_are_archived_for_their_time_or_counted_as_dropped() {
+    let mut records = at_level(FeatureLevel::REFERENCES);
+    let small = AuditArchive { retention_s: 600, max_records: 5, ..AuditArchive::read(&records).unwrap() };
+    records.insert(keys::site_audit_archive(), codec::encode(&small));
+    let age = |records: &mut Records, age_s| {
+        let change = Change::AgeAuditArchive { age_s };
+        update(records, |out| governance::apply(out, day(9000), PrincipalId(0), &change).unwrap());
+        (read_all(records)[0].time_ms, AuditArchive::read(&*records).unwrap().dropped)
+    };
+
+    (0..6).for_each(|position| add(&mut records, position, 1, Some(2)));
+    assert_eq!(age(&mut records, 300), (0, 0), "the date purges nothing");
+
+    (6..9).for_each(|position| add(&mut records, position, 1, Some(2)));
+    assert_eq!(age(&mut records, 600), (2, 2));
+    assert_eq!(age(&mut records, 660), (4, 0));
+    assert_eq!(age(&mut records, 960), (7, 0), "the ring stays");
+}
+
 proptest! {
     #[test]
     fn each_user_keeps_its_newest_events_and_an_equal_share(

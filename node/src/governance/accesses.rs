@@ -1,0 +1,162 @@
+//! Turns the guard's notes, and the reads that clients report, into events of the audit trail.
+//!
+//! The guard knows only the rights to read and to write. The finer actions need feature level 12, because older nodes
+//! would store them in the ring of changes.
+
+use weft_core::access::guard::{Judge, Note, ReadFacts, Target};
+use weft_core::entry::Cred;
+use weft_core::governance::Right;
+use weft_core::governance::audit::{MAX_BATCH, action};
+use weft_core::ids::{Epoch, Ino};
+use weft_core::level::FeatureLevel;
+use weft_core::name::Name;
+use weft_core::namespace::op::{Op, WriteBackItem};
+use weft_core::namespace::query::Query;
+use weft_core::namespace::switch::Source;
+use weft_core::refusal::Refusal;
+use weft_core::view::ViewError;
+
+use super::Request;
+use super::window::{Access, fingerprint};
+use crate::meta::Group;
+
+impl Request<'_> {
+    /// Records reads, each of an inode in a directory.
+    pub(super) async fn record_reads(
+        &self,
+        group: &Group,
+        cred: &Cred,
+        epoch: Option<Epoch>,
+        reads: &[(Ino, Ino)],
+    ) -> Result<(), Refusal> {
+        Refusal::check_size("the list of reads", reads.len() as u64, MAX_BATCH as u64)?;
+        self.enforcer.reporter.check_room()?;
+
+        let all = |judge: &mut Judge<'_>| -> Result<Vec<Option<Note>>, ViewError> {
+            reads.iter().map(|(dir, ino)| judge.reported_read(epoch, *dir, *ino)).collect()
+        };
+        let notes = group.read(|view| self.judging(view, cred, all)).await?;
+        notes.iter().flatten().for_each(|note| self.note(group, note));
+        Ok(())
+    }
+
+    /// An extent map may be fetched ahead or for a `HEAD`, so it counts as a read only if the client reports none.
+    pub(super) fn classify_query(&self, query: &Query, notes: &mut [Note]) {
+        let query = if let Query::At { query, .. } = query { &**query } else { query };
+        for note in notes.iter_mut().filter(|note| note.action == action::READ) {
+            let has_extents = match query {
+                Query::Open { .. } | Query::Map { .. } => true,
+                Query::Contents { dir, .. } => note.target.ino != *dir,
+                _ => false,
+            };
+            if !has_extents {
+                note.action = action::INSPECT;
+            } else if self.reports_reads {
+                note.action = action::OPEN;
+            }
+        }
+    }
+
+    pub(super) fn note(&self, group: &Group, note: &Note) {
+        if self.user.name.is_empty() {
+            return;
+        }
+
+        let is_detailed = group.level().is_ok_and(|level| level >= FeatureLevel::REFERENCES);
+        let facts = match note.action {
+            action::READ => group.read_local(|view| ReadFacts::of(view, self.volume, &note.target)).unwrap_or_default(),
+            _ => ReadFacts::default(),
+        };
+        let action = match note.action {
+            action::READ if note.policies.is_empty() && !facts.is_released => return,
+            // A gateway reports the reads of its users under their names.
+            action::READ if is_detailed && (facts.is_bookkeeping || self.gateway) => action::OPEN,
+            action::OPEN | action::INSPECT if !is_detailed => action::READ,
+            action::DELETE if !is_detailed => action::WRITE,
+            other => other,
+        };
+
+        let Target { epoch, ino, name } = &note.target;
+        let scope = (epoch.map(|epoch| epoch.0), &self.origin);
+        let directory = fingerprint((scope, facts.parent.unwrap_or(*ino).0, facts.parent.is_some()));
+        let access = Access {
+            stream: (self.user.id, self.volume, action, note.policies.clone()),
+            path: fingerprint((scope, ino.0, name.as_ref().map(|name| name.as_bytes()), note.right == Right::Read)),
+            directory: (is_detailed && action == action::READ).then_some(directory),
+        };
+
+        // A request may have been decided under earlier rules than the window's.
+        let rules = self.enforcer.rules().version;
+        let reporter = &self.enforcer.reporter;
+        if reporter.admit(&access, self.enforcer.clock.now().secs, rules)
+            && let Some(event) = self.event(group, &note.target, action, self.detail(note))
+        {
+            reporter.list(&access, event);
+        }
+    }
+
+    fn detail(&self, note: &Note) -> String {
+        let right = if note.right == Right::Read { "read" } else { "write" };
+        let role = if self.gateway { ", as a gateway" } else { "" };
+        match note.action {
+            action::DENIED if note.policies.is_empty() => format!("{right}, by file permissions"),
+            action::DENIED | action::WOULD_DENY => format!("{right}, by policy {}", note.policies),
+            _ if note.policies.is_empty() => format!("in a release{role}"),
+            _ => format!("under policy {}{role}", note.policies),
+        }
+    }
+}
+
+/// Tells a deletion from a write.
+pub(super) fn classify_op(op: &Op, notes: &mut [Note]) {
+    if removed_entry(op).is_some() {
+        notes.iter_mut().filter(|note| note.action == action::WRITE).for_each(|note| note.action = action::DELETE);
+    }
+}
+
+/// The guard notes a write-back batch as a write to each leased directory. This names the deletions in it.
+pub(super) fn classify_held(
+    items: &[WriteBackItem],
+    decided: &[Result<(), Refusal>],
+    mut notes: Vec<Note>,
+) -> Vec<Note> {
+    // A directory is noted again for each process that works in it.
+    notes.sort_by(|a, b| a.target.cmp(&b.target));
+    notes.dedup();
+
+    let mut all = Vec::new();
+    for note in notes {
+        if note.action != action::WRITE {
+            all.push(note);
+            continue;
+        }
+        // Only the removal of a subdirectory is decided by its name.
+        if note.target.name.is_some() {
+            all.push(Note { action: action::DELETE, ..note });
+            continue;
+        }
+
+        let mut writes = false;
+        for (item, _) in items.iter().zip(decided).filter(|(item, is)| item.root == note.target.ino && is.is_ok()) {
+            let Some((ino, name)) = removed_entry(&item.op) else {
+                writes = true;
+                continue;
+            };
+            let target = Target { epoch: None, ino, name: Some(name.clone()) };
+            all.push(Note { target, action: action::DELETE, ..note.clone() });
+        }
+        all.extend(writes.then_some(note));
+    }
+    all
+}
+
+fn removed_entry(op: &Op) -> Option<(Ino, &Name)> {
+    match op {
+        Op::Unlink { parent, name }
+        | Op::Rmdir { parent, name }
+        | Op::RmdirUnless { parent, name, .. }
+        | Op::RemoveJunction { parent, name } => Some((*parent, name)),
+        Op::Switch(switch) if matches!(switch.source, Source::Nothing) => Some((switch.parent, &switch.name)),
+        _ => None,
+    }
+}

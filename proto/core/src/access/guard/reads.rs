@@ -1,0 +1,73 @@
+//! What the audit trail needs to know about an inode that was read.
+
+use super::ledger::MANIFEST;
+use super::{Judge, Note, Target, seen, split};
+use crate::governance::Right;
+use crate::governance::audit::action;
+use crate::ids::{Epoch, Ino, VolumeId};
+use crate::name::Name;
+use crate::namespace::fail::Fail;
+use crate::namespace::flags::{Flags, HISTORY};
+use crate::namespace::inode::{Dirent, Kind};
+use crate::namespace::labels::ancestry;
+use crate::namespace::records;
+use crate::view::{View, ViewError};
+
+/// Where an inode is. The default stands for one that is gone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReadFacts {
+    /// The directory of a file; `None` for a directory.
+    pub parent: Option<Ino>,
+    /// It is a version of a release, or a part of its data.
+    pub is_released: bool,
+    /// It is a manifest, or in the history or the staging area of a ledger.
+    pub is_bookkeeping: bool,
+}
+
+impl ReadFacts {
+    /// Those of a target's inode.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn of(view: &dyn View, volume: VolumeId, target: &Target) -> Result<ReadFacts, ViewError> {
+        Ok(split(find(view, volume, target))?.unwrap_or_default())
+    }
+}
+
+fn find(view: &dyn View, volume: VolumeId, target: &Target) -> Result<ReadFacts, Fail> {
+    let layers = seen(view, volume, target.epoch)?;
+    let chain = ancestry(&layers, volume, target.ino)?;
+    let inode = &chain[0].1;
+    let parent = (inode.kind != Kind::Directory).then_some(inode.parent);
+
+    // The position in the chain of the ledger's entry.
+    let Some(top) = chain[1..].iter().position(|(_, dir)| dir.flags().has(Flags::LEDGER)) else {
+        return Ok(ReadFacts { parent, ..ReadFacts::default() });
+    };
+    let is_named = |at: usize, name: &str| -> Result<bool, Fail> {
+        let entry = records::dirent(&layers, volume, chain[at + 1].0, &Name::parse(name.as_bytes().to_vec())?)?;
+        Ok(matches!(entry, Some(Dirent::Inode { ino, .. }) if ino == chain[at].0))
+    };
+
+    let is_bookkeeping = is_named(top, HISTORY)? || is_named(top, ".staging")? || top == 1 && is_named(0, MANIFEST)?;
+    Ok(ReadFacts { parent, is_released: !is_bookkeeping, is_bookkeeping })
+}
+
+impl Judge<'_> {
+    /// The note for a read that a client reports. If the inode is gone, its directory stands for it.
+    ///
+    /// It checks no right: the read has happened, and the right may have ended since.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn reported_read(&self, epoch: Option<Epoch>, dir: Ino, ino: Ino) -> Result<Option<Note>, ViewError> {
+        for ino in [ino, dir] {
+            if let Ok(place) = split(self.place(epoch, ino))? {
+                let policies = Vec::from_iter(place.deciding(Right::Read)).join(", ");
+                return Ok(Some(Note { target: place.target, right: Right::Read, action: action::READ, policies }));
+            }
+        }
+        Ok(None)
+    }
+}
