@@ -29,6 +29,7 @@ use crate::grpc::Grpc;
 use crate::lease::Leases;
 use crate::locks::Locks;
 use crate::options::ConnectOptions;
+use crate::read_reports::{self, ReadReports};
 use crate::releases::HeldReleases;
 use crate::retry::Retry;
 use crate::servers::{Call, Deletion, NewVolume, Servers};
@@ -64,6 +65,7 @@ pub(crate) struct Shared {
     pub(crate) leases: Leases,
     pub(crate) snapshot_cache: SnapshotCache,
     pub(crate) locks: Locks,
+    pub(crate) read_reports: ReadReports,
     pub(crate) cluster_clock: ClusterClock,
     pub(crate) used_junctions: UsedJunctions,
     /// How many times changes acknowledged under a write lease were lost.
@@ -119,6 +121,7 @@ impl Client {
                 leases: Leases::default(),
                 snapshot_cache: SnapshotCache::default(),
                 locks: Locks::default(),
+                read_reports: ReadReports::default(),
                 cluster_clock: ClusterClock::default(),
                 used_junctions: UsedJunctions::default(),
                 losses: AtomicU64::new(0),
@@ -138,6 +141,9 @@ impl Client {
             tokio::spawn(maintain(Arc::downgrade(&shared)));
             if shared.parts.dial.shown_until().is_some() {
                 tokio::spawn(follow_cluster_clock(Arc::downgrade(&shared)));
+            }
+            if shared.parts.dial.shown().is_some() {
+                tokio::spawn(read_reports::run(Arc::downgrade(&shared)));
             }
             Ok(Client { shared })
         })
@@ -393,6 +399,9 @@ impl Client {
         }
         result = result.and(self.shared.release_leases().await);
 
+        if !read_reports::flush(&self.shared).await {
+            tracing::warn!("the last reads could not be reported to the audit trail");
+        }
         self.shared.end_sessions().await;
         self.shared.closed.store(true, Ordering::Release);
         self.shared.cache.clear();

@@ -3,7 +3,7 @@
 
 pub use weft_core::access::principal::Principal;
 use weft_core::entry::Cred;
-pub use weft_core::governance::audit::{Event, action};
+pub use weft_core::governance::audit::{AuditArchive, Event, Origin, action};
 pub use weft_core::governance::catalog::{CatalogEntry, EntryId, MAX_DOCUMENT};
 pub use weft_core::governance::requests::{AccessRequest, RequestState};
 pub use weft_core::governance::{
@@ -90,6 +90,16 @@ impl Client {
         match self.ask(GovernAsk::AuditFrom { changes, from }).await? {
             GovernAnswer::NumberedEvents { events, next } => Ok((events, next)),
             _ => Err(unexpected()),
+        }
+    }
+
+    /// The audit trail's archive; `None` below feature level 12. [`Change::SetAuditArchive`] changes its settings.
+    pub async fn audit_archive(&self) -> Result<Option<AuditArchive>> {
+        match self.ask(GovernAsk::AuditArchive).await {
+            Ok(GovernAnswer::AuditArchive(archive)) => Ok(Some(archive)),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(None),
+            Err(error) => Err(error),
         }
     }
 

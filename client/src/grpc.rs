@@ -37,6 +37,7 @@ use weft_proto::status::from_status;
 use weft_proto::trust::Name;
 
 use crate::findings::Findings;
+use crate::origins::{Origins, tag_of_batch};
 use crate::read_stream::ReadStream;
 use crate::releases::HeldReleases;
 use crate::servers::{
@@ -56,6 +57,7 @@ pub(crate) struct Grpc {
     process: OnceLock<pb::ClientProcess>,
     has_fences: AtomicBool,
     has_guests: AtomicBool,
+    origins: Origins,
 }
 
 struct NodeChannels {
@@ -69,16 +71,16 @@ struct NodeChannels {
 
 impl Grpc {
     pub(crate) fn new(dial: Arc<dyn Dial>, data_connections: usize) -> Grpc {
-        let (nodes, tickets, as_gateway, has_fences, has_guests, process) = Default::default();
+        let (nodes, tickets, as_gateway, has_fences, has_guests, process, origins) = Default::default();
         Grpc {
             dial,
             data_connections: data_connections.max(1),
             nodes,
             tickets,
             as_gateway,
-            has_fences,
-            has_guests,
+            has_fences, has_guests,
             process,
+            origins,
         }
     }
 
@@ -87,6 +89,8 @@ impl Grpc {
         if let Some(envelope) = envelope {
             envelope.as_gateway = self.as_gateway.load(Ordering::Relaxed);
             envelope.fence_version = fence_version;
+            envelope.origin = self.origins.of(envelope.pid);
+            envelope.reports_reads = self.reports_reads();
         }
     }
 
@@ -214,6 +218,15 @@ impl Servers for Grpc {
         self.has_guests.load(Ordering::Relaxed)
     }
 
+    fn reports_reads(&self) -> bool {
+        // Both come with feature level 12. A gateway reports under the names of its users.
+        self.has_fences() && !self.as_gateway.load(Ordering::Relaxed)
+    }
+
+    fn origins(&self) -> Option<&Origins> {
+        Some(&self.origins)
+    }
+
     fn act_as_gateway(&self) {
         self.as_gateway.store(true, Ordering::Relaxed);
     }
@@ -226,7 +239,8 @@ impl Servers for Grpc {
         ask: Bytes,
     ) -> Result<GovernAnswer, Refusal> {
         let wait = call.wait;
-        let envelope = Some(envelope(call).to_wire());
+        let origin = self.origins.of(call.cred.pid);
+        let envelope = Some(pb::Envelope { origin, ..envelope(call).to_wire() });
         let reply = match at {
             None => answer(addr, wait, self.site(addr)?.govern(pb::GovernRequest { envelope, ask })).await?,
             Some((group, volume)) => {
@@ -510,6 +524,7 @@ impl Servers for Grpc {
             call.cred = call.cred.into_guest();
         }
 
+        call.cred.pid = tag_of_batch(op).unwrap_or(call.cred.pid);
         let wait = call.wait;
         let fence_version = call.fence_version;
         let mut request = convert::apply_request(envelope(call), group, volume, op);

@@ -1,6 +1,7 @@
 //! For gateways: from an access key to a client that acts as its user.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use weft_core::governance::audit::Origin;
 use weft_core::time::Timestamp;
 
 use crate::env::{Clock, Credential, VerifyError};
@@ -166,6 +168,11 @@ impl Identities {
 
     /// The user of a key whose secret or signature has been verified.
     pub async fn caller(&self, id: &str) -> Result<Caller> {
+        self.caller_via(id, "gateway", None).await
+    }
+
+    /// As [`Identities::caller`], with the protocol and the user's address for the audit trail.
+    pub async fn caller_via(&self, id: &str, protocol: &str, address: Option<IpAddr>) -> Result<Caller> {
         let known = self.key(id).await?;
         self.note_use(&known);
 
@@ -174,7 +181,14 @@ impl Identities {
         let session = if key.cred.principal.0 == 0 { None } else { Some(self.session(&known.details).await?) };
         let client = session.as_ref().map_or(self.own.client(), |session| &session.client).clone();
         let name = if key.user.is_empty() { key.cred.uid.to_string() } else { key.user.clone() };
-        Ok(Caller { fs: Fs::new(client, Cred { umask: UMASK, ..key.cred.clone() }), name, _session: session })
+
+        let mut origin = Origin::default();
+        origin.protocol = protocol.into();
+        origin.access_key = id.into();
+        origin.address = address.map(|address| address.to_canonical().to_string()).unwrap_or_default();
+        let pid = client.shared.servers.origins().map_or(0, |origins| origins.tag(origin.to_string()));
+
+        Ok(Caller { fs: Fs::new(client, Cred { umask: UMASK, pid, ..key.cred.clone() }), name, _session: session })
     }
 
     /// No request waits for this. If it fails, the key's next lookup finds it due again.

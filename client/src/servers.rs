@@ -22,6 +22,7 @@ use weft_proto::convert::Watching;
 use weft_proto::pb;
 
 use crate::findings::Findings;
+use crate::origins::Origins;
 use crate::releases::HeldReleases;
 use crate::status::NodeReport;
 
@@ -169,6 +170,14 @@ pub(crate) trait Servers: Send + Sync + 'static {
     }
     /// Whether a reply has shown that the cluster fences the volumes that it swaps.
     fn has_fences(&self) -> bool;
+    /// Whether a reply has shown that the cluster takes [reports of reads](crate::read_reports).
+    fn reports_reads(&self) -> bool {
+        false
+    }
+    /// The origins that requests to volumes state.
+    fn origins(&self) -> Option<&Origins> {
+        None
+    }
     /// Sends later requests as a gateway's.
     fn act_as_gateway(&self) {}
     /// Asks for later leases as a guest.

@@ -197,6 +197,8 @@ pub fn mount_source(
     mut options: MountOptions,
     runtime: Handle,
 ) -> Result<Mounted, MountError> {
+    client.set_audit_protocol("mount");
+
     let is_shared = options.is_shared(&client);
     options.allow_other = Some(is_shared);
     if is_shared {

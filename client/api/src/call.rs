@@ -1,5 +1,6 @@
 //! A request and its body. The bytes of all bodies in memory are bounded together.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -29,6 +30,9 @@ pub(crate) struct Call {
     pub(crate) path: Vec<String>,
     /// Whether a key has been accepted.
     pub(crate) is_known: bool,
+    /// The API and the client, for the audit trail.
+    pub(crate) protocol: &'static str,
+    pub(crate) address: IpAddr,
     body: Incoming,
     /// Received, and not yet taken.
     unread: Bytes,
@@ -41,11 +45,12 @@ pub(crate) struct Piece {
 }
 
 impl Call {
-    pub(crate) fn new(request: Request<Incoming>) -> Call {
+    pub(crate) fn new(request: Request<Incoming>, address: IpAddr) -> Call {
         let (head, body) = request.into_parts();
         let decode = |part: &str| String::from_utf8_lossy(&urlencoding::decode_binary(part.as_bytes())).into_owned();
-        let path = head.uri.path().split('/').filter(|part| !part.is_empty()).map(decode).collect();
-        Call { head, path, is_known: false, body, unread: Bytes::new() }
+        let path: Vec<String> = head.uri.path().split('/').filter(|part| !part.is_empty()).map(decode).collect();
+        let protocol = if path.first().is_some_and(|api| api == "hub") { "hub" } else { "mlflow" };
+        Call { head, path, is_known: false, protocol, address, body, unread: Bytes::new() }
     }
 
     pub(crate) fn header(&self, name: &str) -> Option<&str> {

@@ -61,7 +61,8 @@ impl Server {
         let (id, secret) = pair.split_once(':').ok_or_else(missing)?;
 
         self.identities.verify(id.trim(), secret.trim().as_bytes()).await.map_err(rejection)?;
-        let caller = self.identities.caller(id.trim()).await.map_err(rejection)?;
+        let caller =
+            self.identities.caller_via(id.trim(), call.protocol, Some(call.address)).await.map_err(rejection)?;
         call.is_known = true;
         Ok((caller, id.trim().into()))
     }
@@ -158,8 +159,8 @@ impl Status for Server {
 
 #[async_trait]
 impl Service for Server {
-    async fn answer(&self, request: Request<Incoming>, _: SocketAddr) -> Response<Body> {
-        let mut call = Call::new(request);
+    async fn answer(&self, request: Request<Incoming>, peer: SocketAddr) -> Response<Body> {
+        let mut call = Call::new(request, peer.ip());
         let path = std::mem::take(&mut call.path);
         let path: Vec<&str> = path.iter().map(String::as_str).collect();
 

@@ -138,6 +138,9 @@ pub(crate) async fn connect_by(connector: Connector) -> Result<Client, Failure> 
         }
     };
 
+    if let Ok(client) = &connected {
+        client.set_audit_protocol("command");
+    }
     connected.map_err(|error| {
         if credential_file.is_some_and(|file| file.is_from_sign_in() && file.credential().until <= system::now_s()) {
             return Failure::new("your sign-in has ended").hint("sign in again: weft login");

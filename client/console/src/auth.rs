@@ -21,6 +21,7 @@ use weft_client::{Caller, Identities, Refusal, Whoami};
 use crate::cookies::{Cookie, Notice};
 use crate::error::Error;
 use crate::layout::{self, Page};
+use crate::server::Peer;
 use crate::session::{Holder, Session, is_same, new_token, parse_stored_id};
 use crate::{App, MAX_FORM_BYTES, SignIn, sign_in};
 
@@ -89,7 +90,8 @@ pub(crate) async fn require_user(State(app): State<App>, request: Request, next:
     }
 
     let patience = if matches!(request.uri().path(), "/" | "/nodes") { CHECK_TIMEOUT } else { PAGE_TIMEOUT };
-    let found = find_user(&app, request.headers(), patience).await;
+    let address = request.extensions().get::<Peer>().map(|peer| peer.0);
+    let found = find_user(&app, request.headers(), address, patience).await;
     let user = match found {
         Ok(Some(user)) => user,
         Ok(None) => {
@@ -138,7 +140,12 @@ fn page_after_sign_in<'a>(request: &'a Request, query: &Fields) -> &'a str {
 }
 
 /// `None` if the request has no valid session, and an error if the cluster cannot tell.
-async fn find_user(app: &App, headers: &HeaderMap, patience: Duration) -> Result<Option<User>, Error> {
+async fn find_user(
+    app: &App,
+    headers: &HeaderMap,
+    address: Option<IpAddr>,
+    patience: Duration,
+) -> Result<Option<User>, Error> {
     let Some(session) = find_session(app, headers, patience).await? else { return Ok(None) };
     if session.has_ended() {
         return Ok(None);
@@ -148,7 +155,7 @@ async fn find_user(app: &App, headers: &HeaderMap, patience: Duration) -> Result
         return Ok(Some(User { session, fs: Some(app.own.clone()), notice: Arc::default(), _caller: None }));
     };
 
-    let caller = match timeout(patience, identities.caller(key)).await {
+    let caller = match timeout(patience, identities.caller_via(key, "console", address)).await {
         Ok(Err(error)) if is_invalid_key(&error) => return Ok(None),
         Ok(Err(error)) if is_rejection(&error) => return Err(error.into()),
         caller => caller.ok().and_then(Result::ok),

@@ -176,7 +176,8 @@ impl Connection {
             body => {
                 if let Login::Key(key) = &self.login {
                     // This fails once the key is revoked.
-                    context.user = Some(self.broker.identities.caller(key).await.map_err(io::Error::other)?);
+                    let caller = self.broker.identities.caller_via(key, "kafka", Some(self.peer.address)).await;
+                    context.user = Some(caller.map_err(io::Error::other)?);
                 }
                 return Ok(api::begin(context, body).await);
             }

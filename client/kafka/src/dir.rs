@@ -116,7 +116,7 @@ impl Dir {
 
     /// The bytes of a file of metadata, wherever they had room.
     pub(crate) async fn content(&self, file: &File) -> Result<Bytes> {
-        match file.read_at(0, MAX_DOCUMENT_BYTES).await? {
+        match file.read_metadata_at(0, MAX_DOCUMENT_BYTES).await? {
             data if data.is_empty() => Ok(self.overflow(file.ino()).await?.unwrap_or_default()),
             data => Ok(data),
         }

@@ -48,7 +48,9 @@ impl Connection {
             let timeout = Duration::from_secs_f64(timeout);
             connector.waits_for_nodes = timeout != connector.options.deadline;
             connector.options.deadline = timeout;
-            Ok(Fs::new(connector.connect().await?, process_cred()))
+            let client = connector.connect().await?;
+            client.set_audit_protocol("python");
+            Ok(Fs::new(client, process_cred()))
         })?;
 
         exit::add(py, process, Leftover::Connection(fs.clone()));

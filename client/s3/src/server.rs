@@ -1,6 +1,6 @@
 //! The gateway on a listener: authentication, routing and metrics.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -113,13 +113,14 @@ impl Status for Server {
 
 #[async_trait::async_trait]
 impl Service for Server {
-    async fn answer(&self, request: Request<Incoming>, _: SocketAddr) -> Response<weft_listener::Body> {
+    async fn answer(&self, request: Request<Incoming>, peer: SocketAddr) -> Response<weft_listener::Body> {
         let started = Instant::now();
         let operation = Operation::default();
         let progress = Progress::default();
         let (mut parts, incoming) = request.into_parts();
         parts.extensions.insert(operation.clone());
         parts.extensions.insert(progress.clone());
+        parts.extensions.insert(peer.ip());
         let (body, unread) = body::guard(incoming.into(), progress.clone());
 
         let cors = self.cors(&parts).await;
@@ -260,7 +261,8 @@ impl S3Access for Gate {
         let key = key.ok_or_else(|| s3_error!(AccessDenied, "requests must be signed"))?;
 
         checks::before_operation(&name, cx.uri(), cx.headers())?;
-        let caller = of_valid_key(self.0.caller(&key).await)?;
+        let address = cx.extensions_mut().get::<IpAddr>().copied();
+        let caller = of_valid_key(self.0.caller_via(&key, "s3", address).await)?;
         cx.extensions_mut().insert(caller);
         Ok(())
     }

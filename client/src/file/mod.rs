@@ -8,6 +8,7 @@
 //! - A read returns this client's latest writes.
 //! - A commit references only durable chunks.
 
+mod audit;
 mod dirty;
 mod flush;
 mod kept;
@@ -24,6 +25,7 @@ mod write;
 mod write_through;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -68,6 +70,8 @@ struct Handle {
     reported: Mutex<Reported>,
     /// The file's count of lost pages when it was opened.
     page_losses: u64,
+    /// When a read was last reported to the audit trail.
+    audited_period: AtomicI64,
 }
 
 /// The background error counts already reported through this handle.
@@ -219,6 +223,7 @@ impl File {
                 reader: Mutex::default(),
                 reported: Mutex::new(reported),
                 page_losses,
+                audited_period: AtomicI64::new(i64::MIN),
             }),
         }
     }
@@ -248,6 +253,14 @@ impl File {
     /// # Errors
     /// As [`File::read_at`].
     pub async fn read_parts(&self, offset: u64, len: usize) -> Result<Vec<Bytes>> {
+        let parts = self.read_unreported(offset, len).await?;
+        if !parts.is_empty() {
+            self.report_read().await?;
+        }
+        Ok(parts)
+    }
+
+    async fn read_unreported(&self, offset: u64, len: usize) -> Result<Vec<Bytes>> {
         if !self.handle.read {
             return Err(Error::BadHandle { what: "reading" });
         }

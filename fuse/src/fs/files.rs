@@ -63,6 +63,11 @@ impl State {
             file = open_as(&cred, &place, flags).await?;
         }
 
+        // The kernel does not report reads from its page cache, so for the audit trail the open counts as one.
+        if self.inodes.had_pages(node) {
+            file.report_read().await?;
+        }
+
         let attr = file.cached_attr().ok_or(Errno(libc::EIO))?;
         if attr.nlink == 0 && !looked_again && self.handles.of_node(node).is_none() {
             // The kernel used a stale dentry; `ESTALE` makes it repeat the lookup. A process that holds a lock must not

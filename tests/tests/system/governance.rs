@@ -348,8 +348,8 @@ fn the_trail_has_administrative_acts_and_counts_every_file() {
         let records = admin.json("weft audit --user sam --path /v/d --json");
         let reads = records.as_array().unwrap().iter().filter(|record| record["action"] == "read");
         let count = |detail: &str| detail.split_once(" further paths").map_or(1, |(count, _)| count.parse().unwrap());
-        // The directory and its files. One that is read on both sides of a full minute counts twice.
-        (201..=402).contains(&reads.map(|record| count(record["detail"].as_str().unwrap())).sum::<u32>())
+        // A file that is read on both sides of a full minute counts twice.
+        (200..=400).contains(&reads.map(|record| count(record["detail"].as_str().unwrap())).sum::<u32>())
     });
 
     sam.run("weft snapshot create v@s; weft snapshot create v@t; weft snapshot delete v@t");

@@ -1,5 +1,6 @@
 //! System tests of a cluster's guarantees, with real processes. Those that need a mount are in the system tier.
 
+mod audit;
 mod backup;
 mod bad_input;
 mod chunk_corruption;

@@ -78,7 +78,7 @@ pub(super) async fn receive(server: &Server, call: &mut Call, route: &Route<'_>)
     }
     call.is_known = true;
 
-    let caller = server.identities.caller(&key).await.map_err(rejection)?;
+    let caller = server.identities.caller_via(&key, call.protocol, Some(call.address)).await.map_err(rejection)?;
     let repo = Repo::new(server, caller, route.kind, route.id.clone())?;
     let file = repo.releases.begin_upload(&repo.path, &object.oid).await.map_err(no_repository)?;
 

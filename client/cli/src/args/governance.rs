@@ -8,7 +8,7 @@ use weft_client::governance::{Expr, SyntaxError};
 use weft_dataops::catalog::KINDS;
 use weft_dataops::governance::audit::Cursor;
 
-use super::values::duration;
+use super::values::{duration, lifetime};
 
 const EXPRESSIONS: &str = "\
 An expression is made of u:USER, g:GROUP, r:ROLE and p (everyone), with ! (not), & (and), | (or) and parentheses.
@@ -209,6 +209,15 @@ pub(crate) struct AuditArgs {
     /// Begin after the record with this `cursor`, or with '' at the oldest. Without --follow, exit after the newest
     #[arg(long, value_name = "CURSOR")]
     pub(crate) cursor: Option<Cursor>,
+    /// Show the settings and the size of the archive, which keeps older records. Every search includes it
+    #[arg(long, conflicts_with_all = ["user", "path", "since", "denied", "limit", "follow", "cursor"])]
+    pub(crate) archive: bool,
+    /// With --archive: keep archived records for this long, such as 365d
+    #[arg(long, value_name = "DURATION", value_parser = lifetime, requires = "archive")]
+    pub(crate) retention: Option<Duration>,
+    /// With --archive: keep at most N accesses, and as many changes
+    #[arg(long, value_name = "N", requires = "archive")]
+    pub(crate) max_records: Option<u64>,
     /// Print JSON. With --follow or --cursor, each line is one record, and has its `cursor`
     #[arg(long)]
     pub(crate) json: bool,

@@ -200,17 +200,18 @@ pub(crate) async fn audit(
     let since = (hours > 0).then(|| Duration::from_secs(u64::from(hours) * 3600));
     let filter =
         audit::Filter { user: filled(&user), path: filled(&path), since, denied, limit: Some(paging.needed()) };
-    let mut records = audit::read(&fs, &filter).await?;
+    let mut records = audit::read_traced(&fs, &filter).await?;
     records.reverse();
 
     let rows = html! {
-        @for record in paging.of(&records) { tr {
+        @for traced in paging.of(&records) { tr {
+            @let record = &traced.record;
             td { (stamp(&record.time)) } td { (record.user) }
             td {
                 @let tone = match record.action.as_str() { "denied" => "bad", "would-deny" => "warn", _ => "" };
                 (tag(tone, &record.action))
             }
-            td.wrap { (record.path) } td.wrap { (record.detail) }
+            td.wrap { (record.path) } td.wrap { (traced.origin.after(&record.detail)) }
         } }
     };
 
@@ -226,11 +227,11 @@ pub(crate) async fn audit(
             label.check { input type="checkbox" name="denied" value="true" checked[denied]; "Only denials" }
             button.primary { "Filter" }
         }
-        @if records.iter().any(|record| filter.is_unsure_of(record)) {
+        @if records.iter().any(|traced| filter.is_unsure_of(&traced.record)) {
             p.muted { "Records at VOLUME:/path may be outside that path: their volume's junction is not known to you." }
         }
         @if records.is_empty() {
-            (empty("No record matches. Accesses are recorded where a policy applies.", "weft policy attach NAME PATH"))
+            (empty("No record matches. Accesses are recorded in governed data and releases.", "weft policy attach NAME PATH"))
         }
         @else {
             div.stacked { (table(&["Time", "User", "Action", "Path", "Detail"], rows)) }

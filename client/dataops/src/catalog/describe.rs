@@ -221,7 +221,8 @@ pub(super) async fn read(fs: &Fs, path: &str, offset: u64, len: usize) -> Result
     let read = async {
         let mut file = fs.open(path).await?;
         let size = file.metadata().await?.size;
-        let data = file.read_at(offset, len.min(size.saturating_sub(offset) as usize)).await?;
+        let data = file.handle().read_metadata_at(offset, len.min(size.saturating_sub(offset) as usize)).await;
+        let data = data.map_err(|cause| weft_client::fs::Error::new(std::path::Path::new(path), cause))?;
         file.close().await.map(|()| data)
     };
     read.await.map_err(|error| error.cause.to_string())

@@ -99,6 +99,9 @@ impl Releases {
             // Python writes bytecode beside the code that it imports.
             let harmless = |found: &Mismatch| found.problem == UNEXPECTED && found.path.contains("__pycache__");
             if self.verify(release, Some(&dir)).await?.iter().all(harmless) {
+                let path = release.directory();
+                let version = self.fs.locate(&path).await?;
+                version.volume.report_read(self.fs.cred(), version.found.ino).await.at(&path)?;
                 return Ok(dir);
             }
             cache::remove(&dir).await?;

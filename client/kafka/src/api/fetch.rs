@@ -184,6 +184,9 @@ async fn locate(cx: &Context, request: &FetchRequest) -> (Vec<Result<Found>>, Ve
                     partition.reader.locate(asked.fetch_offset, size(asked.partition_max_bytes).min(left)).await?;
                 let has_more = slice.as_ref().is_some_and(|slice| slice.is_cut || left == 0);
                 let slice = slice.filter(|_| left > 0);
+                if slice.is_some() {
+                    Box::pin(cx.report_read(&topic.name)).await?;
+                }
                 left = left.saturating_sub(slice.as_ref().map_or(0, Slice::size));
                 Ok(Found { offsets: partition.reader.offsets(), slice, has_more })
             };

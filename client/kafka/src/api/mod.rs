@@ -31,6 +31,7 @@ use self::produce::Unconfirmed;
 pub(crate) use self::produce::admit;
 use crate::Code;
 use crate::broker::Broker;
+use crate::dir::Dir;
 use crate::error::{Error, Result};
 use crate::metrics::METRICS;
 use crate::topic::{Alteration, Topic, Topics};
@@ -45,9 +46,11 @@ const NO_TRANSACTIONS: (Code, &str) = (
 
 /// What the requests of one connection share.
 pub(crate) struct Peer {
-    address: IpAddr,
+    pub(crate) address: IpAddr,
     /// When its user last had a right on a topic.
     rights: Mutex<HashMap<(String, u8), Instant>>,
+    /// When the audit trail was last told that its user read a topic.
+    reads: Mutex<HashMap<String, Instant>>,
     unconfirmed: Mutex<Unconfirmed>,
     positions: Mutex<Positions>,
     /// Whether it has said that it is Kafka's own client.
@@ -59,6 +62,7 @@ impl Peer {
         Peer {
             address,
             rights: Mutex::default(),
+            reads: Mutex::default(),
             unconfirmed: Mutex::default(),
             positions: Mutex::default(),
             is_java: false.into(),
@@ -206,6 +210,20 @@ impl Context {
             topic.check_writable()?;
         }
         self.check_access(name, mask).await.map(|()| topic)
+    }
+
+    /// The gateway reads the logs as itself, so it tells the audit trail which user gets the records.
+    async fn report_read(&self, name: &str) -> Result<()> {
+        let Some(user) = &self.user else { return Ok(()) };
+        let now = Instant::now();
+        if self.peer.reads.lock().get(name).is_some_and(|reported| now - *reported < RIGHTS_TTL) {
+            return Ok(());
+        }
+
+        let dir = Dir::open(&user.fs, &self.broker.topics.path(name)).await?;
+        dir.volume.report_read(&dir.cred, dir.ino()).await?;
+        self.peer.reads.lock().insert(name.into(), now);
+        Ok(())
     }
 
     /// The empty name stands for the directory of the topics.

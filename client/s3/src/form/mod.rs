@@ -66,7 +66,9 @@ pub(crate) async fn upload(
         metadata.tags = tags::of_set(xml::decode::<Tagging>(tagging.as_bytes())?.tag_set, tags::MAX_OF_OBJECT)?;
     }
 
-    let bucket = Bucket::open(of_valid_key(identities.caller(access_key).await)?, buckets, name).await?;
+    let address = request.extensions.get::<std::net::IpAddr>().copied();
+    let bucket =
+        Bucket::open(of_valid_key(identities.caller_via(access_key, "s3", address).await)?, buckets, name).await?;
     let content = Content::new(&headers, &request.extensions, file.err_into().boxed())?.within(sizes);
     let (attr, checksums) = bucket.put(&Key::parse(&key)?, content, metadata, &Precondition::default()).await?;
 

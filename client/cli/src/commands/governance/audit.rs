@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use serde_json::json;
 use weft_client::fs::Fs;
-use weft_dataops::governance::audit::{self, Cursor, Filter, Follower, Record};
+use weft_client::governance::Change;
+use weft_dataops::governance::audit::{self, Cursor, Filter, Follower, Origin, Record};
 
-use super::{safe, show, table};
+use super::{fields, safe, show, table};
 use crate::args::AuditArgs;
 use crate::failure::{Doing, Failure};
-use crate::output;
+use crate::{human, output};
 
 const DOING: &str = "read the audit trail";
 const UNSURE: &str = "the records at VOLUME:/path may be outside that path: their volume's junction is hidden from \
@@ -17,19 +18,64 @@ const UNSURE: &str = "the records at VOLUME:/path may be outside that path: thei
 const POLL: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(fs: &Fs, args: AuditArgs) -> Result<(), Failure> {
-    let AuditArgs { user, path, since, denied, limit, follow, cursor, json } = args;
+    let AuditArgs { user, path, since, denied, limit, follow, cursor, archive, retention, max_records, json } = args;
+    if archive {
+        return show_archive(fs, retention, max_records, json).await;
+    }
+    if retention.is_some() || max_records.is_some() {
+        return Err(Failure::new("--retention and --max-records need --archive, and no filter"));
+    }
+
+    let dropped = fs.client().audit_archive().await.doing(DOING)?.map_or(0, |archive| archive.dropped);
+    if dropped > 0 {
+        let remedy = "`weft audit --archive --max-records N` gives it more room";
+        output::warning(&Failure::new(format!("the full archive has dropped {dropped} records early: {remedy}")));
+    }
+
     let filter = Filter { user, path, since, denied, limit };
     if follow || cursor.is_some() {
         return stream(fs, &filter, cursor.unwrap_or_default(), follow, json).await;
     }
 
-    let records = audit::read(fs, &filter).await.doing(DOING)?;
-    if records.iter().any(|record| filter.is_unsure_of(record)) {
+    let records = audit::read_traced(fs, &filter).await.doing(DOING)?;
+    if records.iter().any(|each| filter.is_unsure_of(&each.record)) {
         output::warning(&Failure::new(UNSURE));
     }
 
     show(json, &records, |records| {
-        table(["TIME", "USER", "ACTION", "PATH", "DETAIL"], records.iter().map(cells), "no records")
+        let rows = records.iter().map(|each| cells(&each.record, &each.origin));
+        table(["TIME", "USER", "ACTION", "PATH", "DETAIL"], rows, "no records")
+    })
+}
+
+/// Changes the settings that are given first.
+async fn show_archive(
+    fs: &Fs,
+    retention: Option<Duration>,
+    max_records: Option<u64>,
+    json: bool,
+) -> Result<(), Failure> {
+    if retention.is_some() || max_records.is_some() {
+        let change = Change::SetAuditArchive { retention_s: retention.map(|time| time.as_secs()), max_records };
+        fs.client().govern(change).await.doing("change the audit archive")?;
+    }
+
+    let archive = fs.client().audit_archive().await.doing(DOING)?;
+    let archive = archive.ok_or_else(|| Failure::new("there is no audit archive yet: run `weft cluster upgrade`"))?;
+    let value = json!({
+        "retention_s": archive.retention_s,
+        "max_records": archive.max_records,
+        "accesses": archive.accesses,
+        "changes": archive.changes,
+        "dropped": archive.dropped,
+    });
+    show(json, &value, |_| {
+        fields([
+            ("retention", human::millis(archive.retention_s.saturating_mul(1000))),
+            ("accesses", format!("{} of {}", archive.accesses, archive.max_records)),
+            ("changes", format!("{} of {}", archive.changes, archive.max_records)),
+            ("dropped early", archive.dropped.to_string()),
+        ])
     })
 }
 
@@ -45,7 +91,7 @@ async fn stream(fs: &Fs, filter: &Filter, cursor: Cursor, waits: bool, json: boo
         }
 
         for each in &records {
-            let text = || cells(&each.record).map(|cell| safe(&cell)).join("  ");
+            let text = || cells(&each.record, &each.origin).map(|cell| safe(&cell)).join("  ");
             output::line(if json { json!(each).to_string() } else { text() })?;
         }
 
@@ -57,6 +103,6 @@ async fn stream(fs: &Fs, filter: &Filter, cursor: Cursor, waits: bool, json: boo
     }
 }
 
-fn cells(record: &Record) -> [String; 5] {
-    [&record.time, &record.user, &record.action, &record.path, &record.detail].map(String::clone)
+fn cells(record: &Record, origin: &Origin) -> [String; 5] {
+    [&record.time, &record.user, &record.action, &record.path, &origin.after(&record.detail)].map(String::clone)
 }

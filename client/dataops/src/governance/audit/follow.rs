@@ -8,7 +8,7 @@ use serde::{Serialize, Serializer};
 use weft_client::fs::Fs;
 use weft_client::governance::Event;
 
-use super::{Filter, Record, Selector, record};
+use super::{Filter, Origin, Record, Selector, Traced, trace};
 use crate::error::{Error, Result};
 
 /// A place in the trail. It stays valid across restarts and restores of the cluster. The default is the beginning.
@@ -25,6 +25,9 @@ pub struct Followed {
     /// The record.
     #[serde(flatten)]
     pub record: Record,
+    /// Where its request came from.
+    #[serde(flatten)]
+    pub origin: Origin,
     /// Where to go on.
     pub cursor: Cursor,
 }
@@ -73,10 +76,11 @@ impl Follower {
             let selected = self.selector.select(&self.fs, self.taken.clone()).await?;
             self.taken.clear();
             if !selected.is_empty() {
-                return Ok(selected
-                    .into_iter()
-                    .map(|(cursor, event)| Followed { record: record(event), cursor })
-                    .collect());
+                let followed = |(cursor, event)| {
+                    let Traced { record, origin } = trace(event);
+                    Followed { record, origin, cursor }
+                };
+                return Ok(selected.into_iter().map(followed).collect());
             }
         }
     }

@@ -22,7 +22,9 @@ use crate::path;
 pub struct Filter {
     /// Only this user's.
     pub user: Option<String>,
-    /// Only those about this path, or something below it. Those of a volume that may be there count too, if its
+    /// Only those about this path, or something below it, also in snapshots.
+    ///
+    /// Those of a volume that may be there count too, if its
     /// junction is hidden from the caller, not recorded yet, or may be in a group that is down; their
     /// paths are `VOLUME:/path`.
     pub path: Option<String>,
@@ -49,6 +51,46 @@ pub struct Record {
     pub detail: String,
 }
 
+/// A record with its origin.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Traced {
+    /// The record.
+    #[serde(flatten)]
+    pub record: Record,
+    /// Where its request came from.
+    #[serde(flatten)]
+    pub origin: Origin,
+}
+
+/// Where a request came from. A field is empty if the record lacks it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Origin {
+    /// Such as `command`, `mount` or `s3`.
+    pub protocol: String,
+    /// The id of the access key.
+    pub access_key: String,
+    /// The user's IP address.
+    pub address: String,
+    /// The IP address of the gateway that has stated `address`.
+    pub gateway: String,
+}
+
+impl Origin {
+    /// A record's detail, followed by this origin in words.
+    pub fn after(&self, detail: &str) -> String {
+        let parts =
+            [("by", &self.protocol), ("key", &self.access_key), ("from", &self.address), ("via", &self.gateway)];
+        let mut text = detail.to_string();
+        for (word, value) in parts.into_iter().filter(|(_, value)| !value.is_empty()) {
+            let comma = if text.is_empty() { "" } else { ", " };
+            text = format!("{text}{comma}{word} {value}");
+        }
+        text
+    }
+}
+
 impl Filter {
     /// Whether a record was returned only because its volume may be at the filter's path.
     pub fn is_unsure_of(&self, record: &Record) -> bool {
@@ -63,6 +105,11 @@ impl Filter {
 
 /// The records that the caller may see, oldest first: its own, or all of the tenants that it governs.
 pub async fn read(fs: &Fs, filter: &Filter) -> Result<Vec<Record>> {
+    Ok(read_traced(fs, filter).await?.into_iter().map(|traced| traced.record).collect())
+}
+
+/// As [`read`], with each record's origin.
+pub async fn read_traced(fs: &Fs, filter: &Filter) -> Result<Vec<Traced>> {
     let mut selector = Selector::new(filter)?;
     let limit = filter.limit.unwrap_or(usize::MAX);
 
@@ -70,11 +117,16 @@ pub async fn read(fs: &Fs, filter: &Filter) -> Result<Vec<Record>> {
     let changes = if filter.denied { Vec::new() } else { selector.newest(fs, true, limit).await? };
 
     let mut found = merge::merge(accesses, changes);
-    Ok(found.split_off(found.len().saturating_sub(limit)).into_iter().map(record).collect())
+    Ok(found.split_off(found.len().saturating_sub(limit)).into_iter().map(trace).collect())
 }
 
-fn record(Event { time_ms, user, action, path, detail, .. }: Event) -> Record {
-    Record { time: time(time_ms / 1000), user, action, path, detail }
+fn trace(mut event: Event) -> Traced {
+    let weft_client::governance::Origin { protocol, access_key, address, gateway, .. } = event.take_origin();
+    let Event { time_ms, user, action, path, detail, .. } = event;
+    Traced {
+        record: Record { time: time(time_ms / 1000), user, action, path, detail },
+        origin: Origin { protocol, access_key, address, gateway },
+    }
 }
 
 /// Applies a filter to pages of events, and makes their paths those of the cluster.
@@ -83,8 +135,9 @@ struct Selector {
     /// `None` until the cluster has told its time.
     since_ms: Option<i64>,
     volumes: BTreeMap<VolumeId, VolumePaths>,
-    /// By minute, each with its user, action and path. The servers record an access by name and one by inode apart.
-    accesses: BTreeMap<i64, BTreeSet<[String; 3]>>,
+    /// By minute, each with its user, action, path and origin. The servers record an access by name and one by inode
+    /// apart.
+    accesses: BTreeMap<i64, BTreeSet<[String; 4]>>,
 }
 
 impl Selector {
@@ -152,9 +205,10 @@ impl Selector {
 
     fn is_repeat(&mut self, event: &Event) -> bool {
         let Event { user, action, path, .. } = event;
-        [action::READ, action::WRITE].contains(&action.as_str())
+        let origin = event.clone().take_origin().to_string();
+        [action::READ, action::OPEN, action::INSPECT, action::WRITE, action::DELETE].contains(&action.as_str())
             && !event.is_count()
-            && !self.accesses.entry(minute(event)).or_default().insert([user, action, path].map(String::clone))
+            && !self.accesses.entry(minute(event)).or_default().insert([user, action, path, &origin].map(String::clone))
     }
 }
 
@@ -165,8 +219,8 @@ fn minute(event: &Event) -> i64 {
 /// Gives an event its path in the cluster, and returns whether it may concern `dir`. Without a volume it has that path.
 fn place(event: &mut Event, volume: Option<&VolumePaths>, dir: Option<&Route>) -> bool {
     let below = Route::parse(&event.path);
-    // A count is of paths anywhere in a volume.
-    let is_count = event.is_count();
+    // A count without a path is of paths anywhere in a volume.
+    let is_count = event.is_count() && event.path.is_empty();
     let concerns = |path: &Route, dir: &Route| path.agrees_with(dir) && (is_count || path.depth() >= dir.depth());
 
     let Some(volume) = volume else {
@@ -177,7 +231,12 @@ fn place(event: &mut Event, volume: Option<&VolumePaths>, dir: Option<&Route>) -
         return true;
     };
 
-    event.path = match volume.routes.iter().map(|top| top.join(&below)).find(|path| concerns(path, dir)) {
+    // A file in a snapshot also counts as that of the live volume.
+    let hidden = if event.path.starts_with("/.snapshot/") { 2 } else { 0 };
+    let (_, live) = below.split_end(below.depth().saturating_sub(hidden));
+    let top = volume.routes.iter().find(|top| concerns(&top.join(&below), dir) || concerns(&top.join(&live), dir));
+
+    event.path = match top.map(|top| top.join(&below)) {
         Some(path) if path.is_whole() => path.text(),
         None if !volume.is_unknown => return false,
         _ => volume.by_name(&below),

@@ -1,0 +1,43 @@
+//! The audit trail names the readers of a dataset, and no other user.
+
+use std::collections::BTreeSet;
+
+use weft_tests::{Cluster, Shell, wait_for};
+
+/// The users with records of an action at or below a path.
+fn users(admin: &Shell, action: &str, path: &str) -> Vec<String> {
+    let records = admin.json(&format!("weft audit --path {path} --json"));
+    let mut users = BTreeSet::new();
+    for record in records.as_array().unwrap().iter().filter(|record| record["action"] == action) {
+        assert!(record["protocol"] == "command" && record["address"] != "", "{record}");
+        users.insert(record["user"].as_str().unwrap().to_string());
+    }
+    users.into_iter().collect()
+}
+
+#[test]
+fn the_trail_names_exactly_the_readers() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        "for name in ada bob cy; do weft user add $name --out $name; done
+        weft volume create v; weft volume create open; weft mkdir -m 777 /v/risk
+        weft policy create risk --read p --write p; weft policy attach risk /v/risk
+        mkdir rows; printf 'id,amount\\n1,2\\n' >rows/all.csv; weft put rows/all.csv /v/risk/old
+        weft dataset publish rows /v/risk/loans; weft dataset publish rows /open/loans; weft snapshot create v@night",
+    );
+
+    admin.run(
+        "weft --credential cy ls /v/risk/loans/1
+        weft --credential cy cat /v/risk/loans/1/weft-release.json /open/loans/1/weft-release.json
+        weft --credential bob cat /v/.snapshot/night/risk/loans/1/all.csv
+        weft --credential ada cat /v/risk/loans/1/all.csv /open/loans/1/all.csv
+        weft --credential cy rm /v/risk/old",
+    );
+    wait_for("the deletion", || users(&admin, "delete", "/v/risk/old") == ["cy"]);
+    assert_eq!(users(&admin, "read", "/v/risk/loans"), ["ada", "bob"]);
+    assert_eq!(users(&admin, "read", "/open/loans"), ["ada"]);
+
+    admin.fails("weft --credential cy audit --archive --retention 1d", "only a governor");
+    assert_eq!(admin.json("weft audit --archive --retention 1d --json")["retention_s"], 86_400);
+}
