@@ -15,8 +15,8 @@ use weft_kafka::Code;
 use weft_tests::{OPTIMISED, PATIENCE};
 
 use super::contents::{DATASETS, Input, MODELS};
-use super::model::{MAIN, Model, OUTSIDER, TENANT, Tree, USERS, Volume, allows, is_file};
-use super::protocols::{Kafka, get, get_object};
+use super::model::{MAIN, Model, OPERATOR, OUTSIDER, TENANT, Tree, USERS, Volume, allows, is_file};
+use super::protocols::{Kafka, call_api, get, get_object};
 use super::site::Site;
 use super::steps::Step;
 use super::ways::HUB;
@@ -29,7 +29,7 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 
 /// What reading a file comes to.
 #[derive(Debug, PartialEq, Eq)]
-enum Read {
+pub(super) enum Read {
     Text(String),
     Denied,
     Hidden,
@@ -95,7 +95,7 @@ impl Site {
         }
     }
 
-    async fn read_with_new_client(&self, user: &str, all: &[(String, Read)]) {
+    pub(super) async fn read_with_new_client(&self, user: &str, all: &[(String, Read)]) {
         let fs = self.connect(user).await;
         for (path, expected) in all {
             let read = fs.read(path).await.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
@@ -105,12 +105,12 @@ impl Site {
         fs.client().close().await.unwrap();
     }
 
-    fn read_on_mount(&self, user: &str, path: &str, expected: &Read) {
+    pub(super) fn read_on_mount(&self, user: &str, path: &str, expected: &Read) {
         let on_mount = self.mounts[user].path.join(&path[1..]);
         becomes(&format!("{user} reads {path} on a mount"), expected, || std::fs::read_to_string(&on_mount).into());
     }
 
-    fn read_over_s3(&self, user: &str, path: &str, expected: &Read) {
+    pub(super) fn read_over_s3(&self, user: &str, path: &str, expected: &Read) {
         let read = || match get_object(self.s3_port, &self.keys[user], path) {
             Ok((200, body)) => Read::Text(body),
             Ok((403, _)) => Read::Denied,
@@ -147,15 +147,26 @@ impl Site {
         }
 
         let main = &model.volumes[MAIN].contents;
-        let champion = Some((200, format!("{}\n", main.models.versions[&main.champion])));
-        becomes("the endpoint", &champion, || get(self.endpoint_port, "/", "").ok());
+        let champion = main.models.versions[&main.champion];
+        let answer = Some((200, format!("{champion}\n")));
+        if model.facts.is_restricted(champion) {
+            let ask = |user: &str| call_api(self.endpoint_port, &self.keys[user], "GET /", "").ok();
+            becomes("the endpoint, for a reader", &answer, || ask(USERS[0]));
+            becomes("the endpoint, for a denied user", &Some(403), || Some(ask(OPERATOR)?.0));
+            becomes("the endpoint, without a key", &Some(401), || Some(get(self.endpoint_port, "/", "").ok()?.0));
+        } else {
+            becomes("the endpoint", &answer, || get(self.endpoint_port, "/", "").ok());
+        }
     }
 
     async fn check_input(&self, model: &Model, release: &str, input: Input) {
         let graph = lineage(&self.admin, &release.parse().unwrap(), false).await.unwrap();
         let node = &graph.nodes[1];
         let (path, number) = match input {
-            Input::Dataset(number) if model.facts.erased.contains(&number) && node.problem == Some("erased") => return,
+            Input::Dataset(number) if model.facts.erased.contains(&number) => {
+                assert_eq!(node.problem, Some("erased"), "the input of {release}: {node:?}");
+                return;
+            }
             Input::Dataset(number) => (format!("{}/answer", node.location), number),
             Input::File(number) => (node.location.clone(), number),
         };
@@ -189,11 +200,9 @@ impl Site {
         let main = &model.volumes[MAIN].contents;
         for (ledger, expected) in [(MODELS, &main.models), (DATASETS, &main.datasets)] {
             let listed = Catalog::new(self.admin.clone()).show(&format!("/{MAIN}/{ledger}")).await.unwrap();
-            assert_eq!(
-                listed.entry.versions,
-                Vec::from_iter(expected.versions.keys().copied()),
-                "{ledger} in the catalog"
-            );
+            let mut versions = expected.versions.clone();
+            versions.retain(|_, number| !model.facts.erased.contains(&*number));
+            assert_eq!(listed.entry.versions, Vec::from_iter(versions.into_keys()), "{ledger} in the catalog");
         }
     }
 

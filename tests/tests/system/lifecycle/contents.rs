@@ -7,6 +7,8 @@ use super::model::{MAIN, Model};
 /// Paths in each volume.
 pub(super) const MODELS: &str = "models/m";
 pub(super) const DATASETS: &str = "sets/d";
+/// The input of runs. Its one version is never removed.
+pub(super) const BASE: &str = "sets/base";
 pub(super) const EXPERIMENTS: &str = "experiments";
 pub(super) const STREAMS: &str = "streams";
 
@@ -51,8 +53,14 @@ pub(super) struct Facts {
     pub(super) runs: BTreeMap<u64, u64>,
     /// The models that no volume had at some time. A rollback may bring one back, but not its inputs.
     pub(super) ended: BTreeSet<u64>,
-    /// The datasets that were erased somewhere.
+    /// The datasets that were erased. Other volumes and snapshots keep their directories, but hand out no file.
     pub(super) erased: BTreeSet<u64>,
+    /// The models that have inherited the strict policy.
+    pub(super) inheriting: BTreeSet<u64>,
+    /// Those from which it was lifted.
+    pub(super) lifted: BTreeSet<u64>,
+    /// Each user who has read a dataset through the main volume's path, with its version.
+    pub(super) readers: BTreeSet<(String, u64)>,
     /// The highest version that each path in the cluster has had.
     pub(super) highest: BTreeMap<String, u64>,
     /// How many numbers each restore or failover has left out.
@@ -61,6 +69,18 @@ pub(super) struct Facts {
     /// The one user, beside the administrator, that may read the topic.
     pub(super) stream_policy: Option<&'static str>,
     pub(super) quota_gib: u64,
+}
+
+impl Facts {
+    /// Whether the strict policy is in force on a model.
+    pub(super) fn is_restricted(&self, model: u64) -> bool {
+        self.inheriting.contains(&model) && !self.lifted.contains(&model)
+    }
+}
+
+/// Whether a run names [`BASE`] as its input.
+pub(super) fn has_input(run: u64) -> bool {
+    !run.is_multiple_of(2)
 }
 
 impl Contents {
@@ -120,13 +140,14 @@ impl Model {
         self.facts.ended.extend(ended);
     }
 
-    /// A mirror has one volume, without its snapshots.
+    /// A mirror has one volume, without its snapshots and its audit trail.
     pub(super) fn keep_only(&mut self, name: &str) {
         self.volumes.retain(|other, _| other == name);
         self.volume(name).snapshots.clear();
         self.nested = None;
         self.facts.highest.clear();
         self.facts.skips.clear();
+        self.facts.readers.clear();
 
         let is_there = |input: &Input| matches!(input, Input::Dataset(number) if self.copies_of_dataset(*number) > 0);
         let without: Vec<u64> =

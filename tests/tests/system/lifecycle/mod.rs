@@ -12,8 +12,10 @@ mod moves;
 mod nested;
 mod person;
 pub(crate) mod protocols;
+mod readers;
 mod release_steps;
 mod removal;
+mod restrictions;
 mod site;
 mod steps;
 mod tracking;
@@ -26,8 +28,8 @@ use rand::{Rng, SeedableRng};
 use weft_tests::{Cluster, number};
 
 use self::cold::Cold;
-use self::contents::{DATASETS, MODELS, STREAMS};
-use self::model::{MAIN, Model, TENANT, USERS};
+use self::contents::{BASE, DATASETS, MODELS, STREAMS};
+use self::model::{MAIN, Model, STRICT, TENANT, USERS};
 use self::nested::Nested;
 use self::person::Person;
 use self::removal::Removal;
@@ -42,11 +44,15 @@ const STEPS: usize = 32;
 const STEPS_AFTER_MOVE: usize = 3;
 /// The positions and kinds of the steps that an even seed does not leave to chance. Random steps seldom lead to a
 /// rollback, and the quick tier has only one seed.
-const PLANNED: [(usize, &str); 8] = [
+const PLANNED: [(usize, &str); 12] = [
+    (0, "train"),
+    (1, "publish-dataset"),
     (2, "end-sign-in"),
     (8, "mkdir"),
     (9, "put"),
     (10, "snapshot"),
+    (11, "lift"),
+    (12, "erase"),
     (14, "rename-above-junctions"),
     (17, "undelete-models"),
     (20, "resume-rollback"),
@@ -103,6 +109,7 @@ impl Run {
         }
         site.finish_job();
         site.check_history(self.published_in_main).await;
+        site.check_readers(&self.model).await;
     }
 
     /// Makes the main volume, with what the gateway and the endpoint need.
@@ -111,12 +118,13 @@ impl Run {
         let (version, champion) = self.model.publish(MAIN, MODELS);
         self.model.volume(MAIN).contents.champion = version;
         self.model.facts.quota_gib = 1;
-        self.published_in_main = 2;
+        self.published_in_main = 3;
 
         for command in [
             format!("weft volume create {MAIN} --tenant {TENANT}; weft volume quota {MAIN} --bytes 1GiB"),
             format!("echo {dataset} >answer; weft dataset publish answer /{MAIN}/{DATASETS}"),
-            format!("weft policy attach sets /{MAIN}/{DATASETS}"),
+            format!("echo base >answer; weft dataset publish answer /{MAIN}/{BASE}"),
+            format!("weft policy attach {STRICT} /{MAIN}/{DATASETS}; weft policy attach {STRICT} /{MAIN}/{BASE}"),
             format!("echo {champion} >answer; weft model publish answer /{MAIN}/{MODELS} --alias champion"),
             format!(
                 "weft stream create t --compact --set segment.ms=1 --set min.cleanable.dirty.ratio=0 \
@@ -148,6 +156,11 @@ impl Run {
             self.check_nested(site);
         }
         self.check(site, &step).await;
+        if step.changes_restrictions || step.event.is_some() {
+            site.check_restrictions(&self.model, self.steps_taken).await;
+        }
+
+        self.sometimes_read(site).await;
         step
     }
 

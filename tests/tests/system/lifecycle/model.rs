@@ -10,6 +10,10 @@ use super::nested::Nested;
 pub(super) const MAIN: &str = "v";
 /// Each policy has the name of the one user, beside the administrator, that it lets read and write.
 pub(super) const USERS: [&str; 2] = ["ana", "ben"];
+/// The strict policy of the datasets, which lets the administrator and those users read.
+pub(super) const STRICT: &str = "sets";
+/// A colleague of theirs who lifts that policy, and may not read under it.
+pub(super) const OPERATOR: &str = "olga";
 /// That of those users and of all volumes.
 pub(super) const TENANT: &str = "acme";
 /// The administrator of another tenant.

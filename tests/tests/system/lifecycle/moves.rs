@@ -56,6 +56,8 @@ impl Run {
         site.check_catalog(&self.model).await;
         site.check_quotas(&self.model).await;
         site.check_history(self.published_in_main).await;
+        site.check_restrictions(&self.model, self.steps_taken).await;
+        site.check_readers(&self.model).await;
         site
     }
 
@@ -80,11 +82,13 @@ impl Run {
         self.person.check(&away).await;
         away.check_files(&self.model, self.script.0.len()).await;
         away.check_releases(&self.model).await;
+        away.check_restrictions(&self.model, self.steps_taken).await;
 
         away.run(&mut self.script, format!("weft mirror delete {MAIN}"));
         self.writers.around(&home, &Event::Copies, || away.run(&mut self.script, mirror)).await;
         away.check_files(&self.model, self.script.0.len()).await;
         away.check_releases(&self.model).await;
+        away.check_restrictions(&self.model, self.steps_taken + 1).await;
         away.check_tracking(&self.model);
         away.check_topic(&self.model, false);
 
@@ -97,6 +101,8 @@ impl Run {
             self.step(&mut away, None).await;
         }
         away.finish_job();
+        away.check_restrictions(&self.model, self.steps_taken).await;
+        away.check_readers(&self.model).await;
         self.writers.check_all(&away).await;
     }
 }

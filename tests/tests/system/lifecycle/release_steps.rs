@@ -3,7 +3,7 @@
 use rand::Rng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
-use super::contents::{Contents, DATASETS, Input, MODELS, STREAMS};
+use super::contents::{Contents, DATASETS, Input, MODELS, STREAMS, has_input};
 use super::model::{MAIN, USERS, is_file};
 use super::steps::{Chooser, Step};
 use super::tracking::Call;
@@ -18,12 +18,12 @@ impl Chooser<'_> {
         &mut self.model.volume(&self.volume).contents
     }
 
-    fn path(&self, ledger: &str) -> String {
+    pub(super) fn path(&self, ledger: &str) -> String {
         format!("/{}/{ledger}", self.volume)
     }
 
     /// A version, and the number that it holds.
-    fn version(&mut self, ledger: &str) -> Option<(u64, u64)> {
+    pub(super) fn version(&mut self, ledger: &str) -> Option<(u64, u64)> {
         let versions = self.contents().ledger(ledger).versions.clone();
         versions.into_iter().choose(self.rng)
     }
@@ -37,29 +37,51 @@ impl Chooser<'_> {
         Step::by_admin(command, Some("release-published"))
     }
 
-    /// The users may only read the datasets, which must give no warning.
+    /// Publishes a model from a dataset. The users may only read that, which must give no warning.
+    pub(super) fn train(&mut self) -> Option<Step> {
+        let (version, number) = self.version(DATASETS)?;
+        if self.model.facts.erased.contains(&number) {
+            return None;
+        }
+
+        let user = *USERS.choose(self.rng)?;
+        let source = format!("{}@{version}", self.path(DATASETS));
+        self.publish_from(user, Input::Dataset(number), &source)
+    }
+
+    /// Its input is a file, whose policies are not strict.
     pub(super) fn publish_model(&mut self) -> Option<Step> {
+        let file = self.existing(is_file)?;
+        let input = Input::File(self.model.volumes[&self.volume].tree[&file]);
+        let source = self.at(&file);
+        self.publish_from("admin", input, &source)
+    }
+
+    fn publish_from(&mut self, user: &'static str, input: Input, source: &str) -> Option<Step> {
         if self.contents().models.versions.len() >= MAX_VERSIONS {
             return None;
         }
-        let (user, input, source) = if self.rng.random() {
-            let (version, number) = self.version(DATASETS)?;
-            (*USERS.choose(self.rng)?, Input::Dataset(number), format!("{}@{version}", self.path(DATASETS)))
-        } else {
-            let file = self.existing(is_file)?;
-            ("admin", Input::File(self.model.volumes[&self.volume].tree[&file]), self.at(&file))
-        };
 
         let (_, number) = self.model.publish(&self.volume, MODELS);
         self.model.facts.inputs.insert(number, input);
         let publish = format!("weft model publish answer {} --input {source}", self.path(MODELS));
 
-        // The only warning to expect is the one about numbers after a restore.
-        let unexpected = if self.model.facts.skips.is_empty() { "." } else { "-v 'numbers .* were skipped'" };
-        let command = format!("echo {number} >answer; {publish} 2>&1 >/dev/null | (! grep {unexpected})");
+        let mut warnings = String::from("^$");
+        if !self.model.facts.skips.is_empty() {
+            warnings += "|numbers .* were skipped";
+        }
+        match input {
+            Input::Dataset(_) => _ = self.model.facts.inheriting.insert(number),
+            Input::File(_) => warnings += "|--strict",
+        }
+
+        let command = format!("echo {number} >answer; {publish} 2>&1 >/dev/null | (! grep -vE '{warnings}')");
         // A pin is a snapshot.
         let event = matches!(input, Input::File(_)).then_some(Event::Keeps);
-        Some(Step { user, command, recorded: Some("release-published"), event, ..Step::default() })
+        Some(
+            Step { user, command, recorded: Some("release-published"), event, ..Step::default() }
+                .changing_restrictions(),
+        )
     }
 
     pub(super) fn retire_model(&mut self) -> Option<Step> {
@@ -71,7 +93,7 @@ impl Chooser<'_> {
         Step::by_admin(format!("weft model retire {}@{version}", self.path(MODELS)), Some("release-retired"))
     }
 
-    /// No release is made from a model, so only the newest and the champion stay.
+    /// No lasting release is made from a model, so only the newest and the champion stay.
     pub(super) fn prune_models(&mut self) -> Option<Step> {
         let Contents { models, champion, .. } = self.contents();
         let newest = *models.versions.keys().next_back()?;
@@ -104,7 +126,7 @@ impl Chooser<'_> {
         self.contents().datasets.versions.remove(&version);
         self.model.facts.erased.insert(number);
         let command = format!("weft dataset erase {}@{version} --reason asked", self.path(DATASETS));
-        Step::by_admin(command, Some("release-erased"))
+        Step::by_admin(command, Some("release-erased")).map(Step::changing_restrictions)
     }
 
     pub(super) fn protect(&mut self) -> Option<Step> {
@@ -137,7 +159,7 @@ impl Chooser<'_> {
     }
 
     pub(super) fn log_run(&mut self) -> Option<Step> {
-        Some(Call::LogRun(self.model.log_run()).by(USERS.choose(self.rng)?))
+        Some(Call::LogRun(self.model.log_run()).by(USERS.choose(self.rng)?).changing_restrictions())
     }
 
     /// The gateway serves only the main volume.
@@ -159,7 +181,10 @@ impl Chooser<'_> {
         let run = self.active_run()?;
         let (version, number) = self.model.publish(MAIN, MODELS);
         self.model.facts.runs.insert(number, run);
-        Some(Call::Register { run, version, number }.by(USERS.choose(self.rng)?))
+        if has_input(run) {
+            self.model.facts.inheriting.insert(number);
+        }
+        Some(Call::Register { run, version, number }.by(USERS.choose(self.rng)?).changing_restrictions())
     }
 
     pub(super) fn produce(&mut self) -> Option<Step> {

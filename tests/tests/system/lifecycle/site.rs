@@ -13,7 +13,7 @@ use weft_tests::{Cluster, Mount, Shell, ends, free_port, signal, wait_for};
 
 use super::contents::{EXPERIMENTS, MODELS, STREAMS};
 use super::job::Job;
-use super::model::{MAIN, OUTSIDER, TENANT, USERS};
+use super::model::{MAIN, OPERATOR, OUTSIDER, STRICT, TENANT, USERS};
 use super::person::STAFF;
 use super::protocols::{Kafka, Key};
 use super::steps::{Fork, Step};
@@ -100,7 +100,7 @@ impl Site {
     /// A cluster that has all of another one's state. Its users keep their keys, and renew their credentials.
     pub(super) async fn taking_over(cluster: Cluster, keys: Keys, script: &mut Script) -> Site {
         let site = Site::around(cluster, keys).await;
-        for user in [USERS[0], USERS[1], OUTSIDER] {
+        for user in [USERS[0], USERS[1], OPERATOR, OUTSIDER] {
             site.run(script, format!("weft user renew {user} --out {user}"));
         }
         site
@@ -115,7 +115,6 @@ impl Site {
         let mut site = Site::around(cluster, Keys::new()).await;
         site.run(script, format!("weft tenant create {TENANT}; weft tenant create other"));
         site.run(script, format!("weft user add {OUTSIDER} --tenant other --role admin --uids '*' --out {OUTSIDER}"));
-        site.run(script, "weft policy create sets --read p --write u:admin".into());
         site.run(script, format!("weft policy create {STAFF} --read 'u:admin | g:{STAFF}' --write u:admin"));
         for user in USERS {
             let who = format!("'u:admin | u:{user}'");
@@ -123,7 +122,12 @@ impl Site {
             site.run(script, format!("weft policy create {user} --read {who} --write {who}"));
         }
 
-        for user in ["admin", USERS[0], USERS[1], OUTSIDER] {
+        let [first, second] = USERS;
+        let rights = format!("--read 'u:admin | u:{first} | u:{second}' --write u:admin --approvers u:{OPERATOR}");
+        site.run(script, format!("weft user add {OPERATOR} --tenant {TENANT} --uids '*' --out {OPERATOR}"));
+        site.run(script, format!("weft policy create {STRICT} --strict {rights}"));
+
+        for user in ["admin", USERS[0], USERS[1], OPERATOR, OUTSIDER] {
             let key = site.shell.json(&as_user(user, "weft key create --json"));
             let field = |name: &str| key[name].as_str().unwrap().to_string();
             site.keys.insert(user, Key { id: field("access_key"), secret: field("secret_key") });

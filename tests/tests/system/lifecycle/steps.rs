@@ -36,12 +36,16 @@ const KINDS: &[(&str, u32, Choose)] = &[
     ("delete-clone", 1, |it| it.delete_clone().map(Step::under_writers)),
     ("undelete-clone", 2, |it| it.undelete_clone().map(Step::under_writers)),
     ("restore-file", 2, |it| it.restore_file()),
-    ("publish-dataset", 2, |it| it.publish_dataset()),
-    ("publish-model", 5, |it| it.publish_model()),
+    ("publish-dataset", 3, |it| it.publish_dataset()),
+    ("publish-model", 2, |it| it.publish_model()),
     ("retire-model", 2, |it| it.retire_model()),
     ("retire-dataset", 2, |it| it.retire_dataset()),
     ("prune", 1, |it| it.prune_models()),
-    ("erase", 1, |it| it.erase()),
+    ("erase", 2, |it| it.erase()),
+    ("restore-erased", 2, |it| it.restore_erased()),
+    ("train", 3, |it| it.train()),
+    ("lift", 3, |it| it.lift()),
+    ("derive", 1, |it| it.derive()),
     ("protect", 1, |it| it.protect()),
     ("move-champion", 3, |it| it.move_champion()),
     ("annotate", 3, |it| it.annotate()),
@@ -76,6 +80,8 @@ pub(super) struct Step {
     pub(super) job: Option<String>,
     /// The rollback that the library takes as far as the swap. That call is the event, and the command finishes it.
     pub(super) begun: Option<Fork>,
+    /// It may add or lift an inherited policy, or erase a version.
+    pub(super) changes_restrictions: bool,
 }
 
 /// A new volume from a snapshot of the main one.
@@ -96,6 +102,7 @@ impl Default for Step {
             event: None,
             job: None,
             begun: None,
+            changes_restrictions: false,
         }
     }
 }
@@ -109,6 +116,10 @@ impl Step {
     fn swap(command: String, kept: &str) -> Option<Step> {
         let event = Some(Event::Replaces { kept: format!("/{kept}") });
         Some(Step { command, recorded: Some("volume-promoted"), event, ..Step::default() })
+    }
+
+    pub(super) fn changing_restrictions(self) -> Step {
+        Step { changes_restrictions: true, ..self }
     }
 
     /// A command that is refused is no event.

@@ -1,13 +1,13 @@
 //! Runs and registered versions, through MLflow's API on the running gateway. A run's name and metric are its number.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use weft_tests::wait_for;
 
 use super::checks::becomes;
-use super::contents::MODELS;
-use super::model::{MAIN, Model, OUTSIDER, USERS};
+use super::contents::{BASE, MODELS, has_input};
+use super::model::{MAIN, Model, OPERATOR, OUTSIDER, USERS};
 use super::protocols::call_api;
 use super::site::Site;
 use super::steps::Step;
@@ -65,6 +65,11 @@ impl Site {
             Call::LogRun(run) => {
                 let new = json!({"experiment_id": EXPERIMENT, "run_name": run.to_string(), "start_time": run});
                 let id = text(&post("runs/create", new)["run"]["info"]["run_id"]);
+                if has_input(run) {
+                    let source = json!({"uri": format!("/{MAIN}/{BASE}@1")}).to_string();
+                    let dataset = json!({"name": "base", "digest": "1", "source_type": "local", "source": source});
+                    post("runs/log-inputs", json!({"run_id": id, "datasets": [{"dataset": dataset}]}));
+                }
                 post("runs/log-metric", json!({"run_id": id, "key": "score", "value": run, "timestamp": run}));
             }
             Call::DeleteRun(run) => drop(post("runs/delete", json!({"run_id": id_of(run)}))),
@@ -92,6 +97,15 @@ impl Site {
         for (user, expected) in [(USERS[0], expected), (OUTSIDER, Shown::default())] {
             becomes(&format!("{user} asks MLflow"), &Ok(expected), || self.shown(user));
         }
+    }
+
+    /// The operator finds only the runs that have not inherited the strict policy.
+    pub(super) fn check_open_runs(&self, model: &Model) {
+        let runs = model.volumes[MAIN].contents.runs.keys();
+        let open: BTreeSet<String> = runs.filter(|run| !has_input(**run)).map(u64::to_string).collect();
+
+        let names = |runs: Vec<Value>| BTreeSet::from_iter(runs.iter().map(|run| text(&run["info"]["run_name"])));
+        becomes(&format!("{OPERATOR} searches the runs"), &Ok(open), || self.search_runs(OPERATOR, "").map(names));
     }
 
     fn shown(&self, user: &str) -> Result<Shown, String> {
