@@ -23,7 +23,7 @@ fn the_demo_runs_without_fuse_and_keeps_serving() {
     let mut demo = shell.command(script).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(demo.stdout.take().unwrap()).lines().map(Result::unwrap);
     let said = lines.by_ref().take_while(|line| !line.starts_with("Ctrl-C")).collect::<Vec<_>>().join("\n");
-    for expected in ["FUSE is not available", "S3 is at", "Kafka is at", "The console is at"] {
+    for expected in ["FUSE is not available", "policy lift plant", "S3 is at", "Kafka is at", "The console is at"] {
         assert!(said.contains(expected), "{expected}:\n{said}");
     }
     assert!(shell.run(said.lines().find(|line| line.contains("XDG_CONFIG_HOME")).unwrap()).contains("models"));
@@ -74,7 +74,7 @@ fn the_tutorial_runs() {
     // Background jobs must not keep the output open if the script fails.
     let script = format!("unset WEFT_CONNECT; trap 'kill $(jobs -p) 2>/dev/null || :' EXIT\n{story}{look}\n{end}");
     let said = shell.run(&script);
-    for expected in ["denied, as expected", "/lab/wine@1", r#"version 2: {"predictions": [2]}"#] {
+    for expected in ["denied, as expected", "not cleared yet", "/lab/wine@1", r#"version 2: {"predictions": [2]}"#] {
         assert!(said.contains(expected), "{expected}:\n{said}");
     }
     // The three varieties have 59, 71 and 48 samples.

@@ -34,7 +34,15 @@ pub(crate) fn survives_a_disaster(plain: &Cluster, tutorial: &Shell) {
         before.assert_kept_in(&shell);
         check_load(&shell, acknowledged);
         check_model_serves(&shell);
+        check_inheritance(&shell);
     }
+}
+
+/// Maria has lifted the policy from the model, but not from the report.
+fn check_inheritance(shell: &Shell) {
+    let olga = "weft --credential olga.credential";
+    shell.run(&format!("rm -f olga.credential; weft user renew olga; {olga} model verify /models/variety@1"));
+    shell.fails(&format!("{olga} cat /reports/wine/1/index.html"), "permission denied");
 }
 
 /// Ben's grant lets him read the model's input.

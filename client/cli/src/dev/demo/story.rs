@@ -42,10 +42,13 @@ pub(super) async fn tell(
     check(first != second, "the versions differ")?;
     sh.shows(&format!("--context ben lineage {MODEL}@2"), &format!("{DATASET}@1")).await?;
 
+    let cleared = clear_for_operations(sh).await?;
+    check(cleared == second, "Olga reads what Ben registered")?;
+
     step("Operations promote version 2, and roll it back")?;
-    sh.weft(&format!("--context cloud model alias {MODEL} champion 2 --expect 1")).await?;
+    sh.weft(&format!("--context olga model alias {MODEL} champion 2 --expect 1")).await?;
     check(champion(sh, mount).await? == second, "version 2 is the champion")?;
-    sh.weft(&format!("--context cloud model rollback {MODEL} champion")).await?;
+    sh.weft(&format!("--context olga model rollback {MODEL} champion")).await?;
     check(champion(sh, mount).await? == first, "version 1 is the champion again")?;
 
     step("The node restarts and catches up. The audit trail has Ben's request")?;
@@ -81,18 +84,18 @@ async fn record_and_mirror(sh: &Terminal) -> Result<String, Failure> {
 }
 
 async fn publish_dataset(sh: &Terminal, cloud: &DevCluster, csv: &str) -> Result<(), Failure> {
-    step("Maria publishes the events as a dataset, under a policy for her group")?;
+    step("Maria publishes the events as a dataset, under a strict policy for her group")?;
     let me = system::cred();
     let gids: Vec<String> = [me.gid].iter().chain(&me.gids).map(u32::to_string).collect();
-    for (user, rights) in [("maria", " --group plant --role governance"), ("ben", "")] {
+    for (user, rights) in [("maria", " --group plant --role governance"), ("ben", ""), ("olga", " --group ops")] {
         sh.weft(&format!("--context cloud user add {user}{rights} --uids {} --gids {}", me.uid, gids.join(",")))
             .await?;
         add_context(sh, user, cloud, &format!("{user}.credential")).await?;
     }
 
     sh.weft("--context maria mkdir /plant").await?;
-    sh.weft("--context maria policy create plant --read 'g:plant | r:admin' --write g:plant --approvers u:maria")
-        .await?;
+    let rights = "--read 'g:plant | r:admin' --write g:plant --approvers u:maria";
+    sh.weft(&format!("--context maria policy create plant --strict {rights}")).await?;
     sh.weft("--context maria policy attach plant /plant").await?;
 
     sh.write("readings.csv", csv)?;
@@ -112,10 +115,22 @@ async fn ask_for_access(sh: &Terminal) -> Result<String, Failure> {
     sh.weft(&read).await
 }
 
+/// Returns version 2 as Olga reads it.
+async fn clear_for_operations(sh: &Terminal) -> Result<String, Failure> {
+    step("The models inherit the policy of their data. Olga, of operations, is denied until Maria clears each")?;
+    let read = |version: u64| format!("--context olga cat {MODEL}/{version}/model.txt");
+    for version in [1, 2] {
+        sh.denied(&read(version)).await?;
+        sh.weft(&format!("--context maria policy lift plant {MODEL}@{version} --reason 'holds no readings'")).await?;
+    }
+
+    sh.weft(&read(2)).await
+}
+
 /// Reads the champion as any program would: by its path on the mount, if there is one.
 async fn champion(sh: &Terminal, mount: Option<&Path>) -> Result<String, Failure> {
     let file = format!("{MODEL}/@champion/model.txt");
-    let Some(mount) = mount else { return sh.weft(&format!("--context cloud cat {file}")).await };
+    let Some(mount) = mount else { return sh.weft(&format!("--context olga cat {file}")).await };
     let path = mount.join(&file[1..]);
     let text = tokio::fs::read_to_string(&path).await.doing(format!("read {}", path.display()))?;
     detail(format!("on the mount, {} has: {}", path.display(), text.trim_end()))?;
