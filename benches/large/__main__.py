@@ -8,7 +8,7 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 
-from . import chunks, metadata, placement, rounds
+from . import chunks, inheritance, metadata, placement, rounds
 from .cluster import Bench, Figures, run
 
 ROWS: dict[str, Callable[[Bench], Figures]] = {
@@ -22,6 +22,7 @@ ROWS: dict[str, Callable[[Bench], Figures]] = {
     "tier": rounds.tier,
     "backup": rounds.backup,
     "pause": metadata.pause,
+    "inheritance": inheritance.inheritance,
 }
 # No port clashes with another program, and no process or mount outlives the run.
 ISOLATED = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
