@@ -330,6 +330,34 @@ fn publish_and_govern_on(release: &Release) {
 }
 
 #[test]
+#[ignore = "long tier: needs the binary of Weft 0.2.1"]
+fn a_policy_of_0_2_1_admits_the_same_people_after_the_upgrade_and_is_not_inherited() {
+    let mut cluster = Cluster::start_secure_with(&WEFT_0_2_1.binary(), 1);
+    cluster.binary = weft().into();
+    let shell = cluster.shell();
+    shell.run(
+        "weft user add ada --group risk --uids '*' --out ada; weft user add intern --uids '*' --out intern
+        echo rows >f; weft dataset publish f /risk/loans
+        weft policy create risk --read g:risk --write g:risk; weft policy attach risk /risk",
+    );
+    let check = || {
+        shell.run("weft --credential ada cat /risk/loans/1/f");
+        shell.fails("weft --credential intern cat /risk/loans/1/f", "permission denied");
+        shell.run("weft --credential ada model publish f /m --input /risk/loans@1");
+        shell.run("weft --credential intern cat /m/1/f /m/@latest/f");
+    };
+    check();
+
+    cluster.nodes[0].stop();
+    cluster.nodes[0].binary = weft().into();
+    cluster.nodes[0].start();
+    wait_for("the upgrade", || cluster.try_weft(&["cluster", "upgrade"]).status.success());
+
+    check();
+    assert_eq!(shell.json("weft policy show risk --json")["strict"], false);
+}
+
+#[test]
 #[ignore = "long tier: needs the binary of Weft 0.1"]
 fn a_rolling_upgrade_from_0_1_loses_nothing_and_can_be_undone_until_the_level_is_raised() {
     roll_from(&WEFT_0_1);

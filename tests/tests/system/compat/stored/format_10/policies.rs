@@ -2,7 +2,7 @@
 
 use weft_client::fs::Fs;
 use weft_client::governance::RequestState;
-use weft_dataops::governance::{policies, requests};
+use weft_dataops::governance::{inheritance, policies, requests};
 use weft_tests::until;
 
 use super::Clusters;
@@ -18,6 +18,7 @@ pub(super) async fn assert_intact(clusters: &Clusters) {
     let policy = policies::show(&maria, "risk").await.unwrap();
     assert_eq!([policy.read, policy.write, policy.approvers], ["g:risk & !u:intern", "g:risk", "u:maria"]);
     assert_eq!(policy.paths, ["/risk"]);
+    assert_eq!(maria.client().strict_policies().await.unwrap(), Vec::<String>::new());
 
     let all = requests::list(&maria).await.unwrap();
     let states: Vec<_> = all.iter().map(|request| (request.user.as_str(), request.state)).collect();
@@ -44,6 +45,11 @@ pub(super) async fn assert_usable(clusters: &Clusters) {
     maria.write("/risk/new", "new").await.unwrap();
     assert_eq!(ben.read("/risk/new").await.unwrap(), "new");
     assert_eq!(ben.write("/risk/other", "other").await.unwrap_err().errno(), libc::EACCES, "a grant is for reading");
+
+    // The policy is not strict, so nothing that is derived from its data inherits it.
+    let governing = inheritance::governing(&maria, GOVERNED).await.unwrap();
+    assert_eq!(governing.attached, ["risk"]);
+    assert!(governing.strict.is_empty() && governing.inherited.is_empty(), "{governing:?}");
 
     requests::decide(&maria, 4, RequestState::Approved).await.unwrap();
     until("the new grant", async || emil.read(GOVERNED).await.is_ok()).await;
