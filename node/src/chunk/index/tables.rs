@@ -20,10 +20,12 @@ use super::encoding::{Change, Pairs, failed};
 use crate::disk::is_full;
 use crate::records::fjall_manifest;
 
-/// Level 1 holds four tables, and every fourth ingestion rewrites it. Small tables keep that cheap.
+/// Level 1 holds four tables, and each compaction of level 0 rewrites it. Small tables keep that cheap.
 const TABLE_BYTES: u64 = 4 << 20;
+/// A level 0 that is smaller than one table is not worth that until it has this many runs.
+const MIN_SMALL_RUNS: usize = 16;
 /// With this many runs in level 0, an ingestion waits for compaction.
-const MAX_RUNS: usize = 16;
+const MAX_RUNS: usize = 32;
 const MAX_OPEN_FILES: usize = 128;
 /// A previous instance in this process may take a moment to close its files.
 const LOCK_TRIES: usize = 40;
@@ -85,14 +87,16 @@ impl Tables {
         }
 
         // fjall stores the number of runs in a byte.
-        let has_room = self.keyspace.tree.l0_run_count() < 8 * MAX_RUNS;
+        let has_room = self.keyspace.tree.l0_run_count() < 4 * MAX_RUNS;
         let written = if has_room { self.write_tables(changes) } else { Err(IndexError::full()) };
         if written.is_err() {
             running.take().map(|thread| self.join(thread)).transpose()?;
             self.remove_unfinished();
         }
 
-        if running.is_none() {
+        let tree = &self.keyspace.tree;
+        let is_due = tree.l0_run_count() >= MIN_SMALL_RUNS || tree.current_version().l0().size() >= TABLE_BYTES;
+        if is_due && running.is_none() {
             let keyspace = self.keyspace.clone();
             let is_closing = self.is_closing.clone();
             let thread = std::thread::Builder::new().name("weft-index".into());
