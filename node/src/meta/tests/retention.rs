@@ -109,7 +109,9 @@ async fn a_leader_without_space_for_a_receivers_log_accepts_only_deletions() {
     }
     assert!(is_refused(&change) && !is_refused(&deletion));
 
-    write(&cluster, 40).await;
+    for _ in 0..40 {
+        write(&cluster, 1).await;
+    }
     cluster.settle().await;
     write(&cluster, 0).await;
     assert!(!is_refused(&change));
