@@ -78,7 +78,8 @@ impl Grpc {
             nodes,
             tickets,
             as_gateway,
-            has_fences, has_guests,
+            has_fences,
+            has_guests,
             process,
             origins,
         }

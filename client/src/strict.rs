@@ -45,7 +45,7 @@ impl Client {
 
     /// [`Volume::inherit`] for one of [`Client::products`].
     pub async fn cover(&self, cred: &Cred, volume: &site::Volume, dir: Birth, inherited: Inherited) -> Result<()> {
-        self.make_volume(volume).ask(cred, VolumeAsk::Cover { dir, inherited }).await.map(drop)
+        self.make_volume(volume).ask(cred, VolumeAsk::CoverDerived { dir, inherited }).await.map(drop)
     }
 
     /// The path in a volume of some directory that inherits a policy. The volume may be deleted. Governors only.

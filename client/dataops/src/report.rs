@@ -8,7 +8,7 @@ use tokio::process::Command;
 
 use crate::env::{Environment, run, run_with_input};
 use crate::error::{At, Error, Result, optional};
-use crate::governance::origins::Origins;
+use crate::governance::inputs::Origins;
 use crate::path::{join, split};
 use crate::release::{Kind, PublishOptions, Published, Ref, Releases, Source};
 

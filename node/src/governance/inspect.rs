@@ -94,8 +94,8 @@ impl Request<'_> {
             VolumeAsk::BindRoot { .. } | VolumeAsk::NestedVolumes { .. } => Err(Refusal::NotPermitted),
             VolumeAsk::Lift(ask) => Box::pin(self.lift(group, cred, ask)).await,
             VolumeAsk::Products(cursor) => Box::pin(self.products(group, cred, cursor)).await,
-            VolumeAsk::Cover { dir, inherited } => {
-                Box::pin(self.cover(group, cred, dir, inherited)).await.map(|()| GovernAnswer::Done)
+            VolumeAsk::CoverDerived { dir, inherited } => {
+                Box::pin(self.cover_derived(group, cred, dir, inherited)).await.map(|()| GovernAnswer::Done)
             }
             VolumeAsk::FindHeir { policy, after } => {
                 let find = |judge: &mut Judge<'_>| judge.find_heir(&policy, after);

@@ -64,7 +64,13 @@ impl Request<'_> {
     }
 
     /// As [`Request::inherit`], but a governor's directory may be only in a snapshot.
-    pub(super) async fn cover(&self, group: &Group, cred: &Cred, dir: Birth, from: Inherited) -> Result<(), Refusal> {
+    pub(super) async fn cover_derived(
+        &self,
+        group: &Group,
+        cred: &Cred,
+        dir: Birth,
+        from: Inherited,
+    ) -> Result<(), Refusal> {
         if from.is_lifted || !governs(self.user, self.tenant()) {
             return self.inherit(group, cred, dir.ino, vec![from]).await;
         }

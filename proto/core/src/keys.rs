@@ -236,7 +236,7 @@ pub(crate) fn site_rules() -> Bytes {
 
 /// The names of the strict policies.
 pub(crate) fn site_strict_policies() -> Bytes {
-    Key::of(SITE).u8(172).done()
+    Key::of(SITE).u8(179).done()
 }
 
 /// The counters of governance.

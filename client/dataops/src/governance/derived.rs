@@ -82,7 +82,7 @@ pub(super) fn find<'a>(fs: &'a Fs, policy: &'a str, attaching: Option<String>) -
         let mut attached = known.ok_or_else(|| policies::missing(policy))?.paths;
         attached.extend(attaching);
         if attached.is_empty() {
-            return Ok(Coverage { covered: Vec::new(), problems });
+            return Ok(Coverage { problems, ..Coverage::default() });
         }
 
         let mut graph = Graph { fs, policy, attached, nodes: Vec::new(), index: BTreeMap::new() };

@@ -160,7 +160,7 @@ pub async fn delete_with(fs: &Fs, name: &str, force: bool) -> Result<()> {
 pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
     let path = path::normalize(path)?;
     let dir = fs.locate(&path).await?;
-    let is_strict = fs.client().strict_policies().await?.iter().any(|strict| strict == name);
+    let is_strict = super::strict::is_strict(fs, name).await?;
 
     // Afterwards the caller may not be allowed to look.
     let warnings = uncovered(fs, &path, (!is_strict).then_some(name))
@@ -168,18 +168,15 @@ pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
         .unwrap_or_else(|error| vec![format!("hard links were not checked: {error}")]);
     let models = logged_models_at(fs, &path).await;
     dir.volume.set_policy(dir.found.ino, name, true).await.at(&path)?;
-    if is_strict {
-        Box::pin(super::below::cover(fs, name, false)).await?;
-    }
     let of_models = cover_models(fs, name, &path, models).await;
     let covered = super::strict::after_attaching(fs, name).await?;
-    Ok([warnings, of_models].concat())
+    Ok([warnings, of_models, covered].concat())
 }
 
-/// Extends the policy of a run to the logged models that it had `before`, or has now. Returns [warnings.
+/// Extends the policy of a run to the logged models that it had `before`, or has now. Returns warnings.
 async fn cover_models(fs: &Fs, name: &str, run: &str, before: Result<BTreeSet<String>>) -> Vec<String> {
     let mut models = match before {
-        Ok(models, covered].concat()) => models,
+        Ok(models) => models,
         Err(error) => return vec![format!("the logged models of {run} are unknown, and are not covered: {error}")],
     };
     models.extend(logged_models_at(fs, run).await.unwrap_or_default());
@@ -329,7 +326,9 @@ pub(crate) async fn allow_writing(fs: &Fs, path: &str) -> Result<bool> {
             .as_ref()
             .is_some_and(|user| rules.decide(policy, volume.info().tenant, user, Right::Write, now_s()).allows())
     };
-    Ok(found.policies.iter().all(allows))
+    let inherited = super::inheritance::governing(fs, path).await?;
+    let decides = |policy: &&String| inherited.attached.contains(policy) || !inherited.strict.contains(policy);
+    Ok(found.policies.iter().filter(decides).all(allows))
 }
 
 /// The policies of a path or, if it does not exist, of the nearest directory above it. With `hidden`, a path that the

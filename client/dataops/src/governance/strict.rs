@@ -10,7 +10,7 @@ use weft_client::inheritance::Inherited;
 use weft_client::site;
 use weft_core::governance::hints::Birth;
 
-use super::derived;
+use super::{below, derived};
 use crate::error::{Error, Result};
 use crate::path;
 
@@ -22,6 +22,8 @@ const CONCURRENCY: usize = 16;
 pub struct Coverage {
     /// Inputs come before their results.
     pub covered: Vec<Covered>,
+    /// The paths of all volumes that are attached below the policy.
+    pub volumes: Vec<String>,
     /// Everything that could not be examined or restricted, each with the cause.
     pub problems: Vec<String>,
 }
@@ -82,13 +84,19 @@ pub async fn plan(fs: &Fs, name: &str, attaching: Option<&str>) -> Result<Covera
         Some(given) => Some(path::canonicalize(fs, &path::normalize(given)?).await?),
         None => None,
     };
-    derived::find(fs, name, attaching).await
+    let volumes = Box::pin(below::cover(fs, name, true)).await?;
+    Ok(Coverage { volumes, ..derived::find(fs, name, attaching).await? })
 }
 
 /// Lets everything that is derived from a policy's data inherit it. It goes on after a problem, and can be repeated.
 pub fn cover<'a>(fs: &'a Fs, name: &'a str) -> BoxFuture<'a, Result<Coverage>> {
     Box::pin(async move {
         let mut done = Coverage::default();
+        match below::cover(fs, name, false).await {
+            Ok(volumes) => done.volumes = volumes,
+            Err(error) => done.problems.push(format!("a volume below it was not covered: {error}")),
+        }
+
         let mut tried = BTreeSet::new();
         // Until a result is restricted, others can be derived from it. So the last search must find nothing new.
         loop {

@@ -26,7 +26,7 @@ use crate::RevisionCache;
 use crate::catalog::Catalog;
 use crate::dir::Dir;
 use crate::error::{At, Error, Result, optional};
-use crate::governance::origins::Origins;
+use crate::governance::inputs::Origins;
 use crate::path::{self, join, split};
 use crate::task::detached;
 

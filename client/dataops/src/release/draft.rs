@@ -15,7 +15,7 @@ use super::reference::parse_version;
 use super::{Content, Details, Info, Input, Kind, Provenance, PublishOptions, Publisher, Ref, Reference, ReleaseId};
 use super::{Release, Releases, Source, alias, inputs, manifest, tree, whereabouts};
 use crate::error::{At, Error, Result, optional, visible};
-use crate::governance::origins::Origins;
+use crate::governance::inputs::Origins;
 use crate::governance::policies;
 use crate::{env, mount, path, random};
 

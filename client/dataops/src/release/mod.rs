@@ -71,7 +71,7 @@ pub use self::reference::{Ref, Reference};
 pub use self::source::Source;
 pub use self::watch::{Notice, Watcher};
 use crate::error::Result;
-use crate::governance::origins::Origins;
+use crate::governance::inputs::Origins;
 use crate::progress::Progress;
 
 /// What a release is. All kinds work alike, and a path holds one kind.

@@ -9,7 +9,7 @@ use weft_client::Resolved;
 use super::ledger::CONCURRENCY;
 use super::{Info, Input, Provenance, Releases, Source};
 use crate::error::{Error, Result, visible};
-use crate::governance::origins::Origins;
+use crate::governance::inputs::Origins;
 use crate::path::join;
 use crate::tracking::Tracking;
 use crate::{RevisionCache, mount};

@@ -14,7 +14,7 @@ use super::ledger::{CONCURRENCY, FileLock, Ledger, STAGING, listed_xattr, skip_x
 use super::{Info, MANIFEST, Provenance, manifest, pins};
 use crate::error::{At, Error, Result, optional};
 use crate::governance::inheritance::governing;
-use crate::governance::origins::Origins;
+use crate::governance::inputs::Origins;
 use crate::path::{join, name};
 use crate::random;
 

@@ -16,7 +16,7 @@ use crate::RevisionCache;
 use crate::dir::Dir;
 use crate::error::{At, Error, Result, optional, visible};
 use crate::governance::inheritance::governing;
-use crate::governance::origins::Origins;
+use crate::governance::inputs::Origins;
 use crate::path::{self, join, split};
 use crate::release::{Ledger, State};
 

@@ -6,7 +6,7 @@ use weft_client::Flags;
 use super::datasets::candidates;
 use super::{Dataset, ModelId, RunId, Tracking};
 use crate::error::{Error, Result, visible};
-use crate::governance::origins::Origins;
+use crate::governance::inputs::Origins;
 use crate::path::{components, join};
 use crate::release::{Ledger, Ref};
 

@@ -12,7 +12,7 @@ use super::registry::{MAX_TEXT_CHARS, check_texts};
 use super::{Dataset, LoggedModel, ModelId, Pairs, Run, RunId, Stage, Tracking, Version, now_ms};
 use crate::dir::{Dir, encode};
 use crate::error::{Error, Result, optional, visible};
-use crate::governance::origins::Origins;
+use crate::governance::inputs::Origins;
 use crate::governance::policies;
 use crate::release::content::Hasher;
 use crate::release::{Git, LATEST, Ledger, PublishOptions, Ref, Registration, Source};

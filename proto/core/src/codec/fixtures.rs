@@ -22,7 +22,7 @@ use super::wire::Code;
 use super::{decode, encode, encode_born, encode_gone};
 use crate::access::Acl;
 use crate::access::capability::Capability;
-use crate::access::guard::{DirLookup, Junction, Junctions, SourceCopies, VersionTrace, LiftAsk, Product};
+use crate::access::guard::{DirLookup, Junction, Junctions, LiftAsk, Product, SourceCopies, VersionTrace};
 use crate::access::principal::Principal;
 use crate::entry::{Caller, Command, Cred, Entry};
 use crate::governance::Governing;

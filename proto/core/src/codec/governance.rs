@@ -1,7 +1,7 @@
 //! Encoding of governance records, commands and messages.
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
-use crate::access::guard::{DirLookup, Junction, Junctions, SourceCopies, VersionTrace, LiftAsk, Product};
+use crate::access::guard::{DirLookup, Junction, Junctions, LiftAsk, Product, SourceCopies, VersionTrace};
 use crate::governance::audit::{AuditArchive, Event, RingDates, RingIndex};
 use crate::governance::catalog::{CatalogEntry, ReplacedVolume};
 use crate::governance::erasures::Erasure;
@@ -135,7 +135,7 @@ code_enum!(VolumeAsk {
     174 => NestedVolumes { map_version },
     161 => Lift(ask),
     162 => Products(cursor),
-    163 => Cover { dir, inherited },
+    163 => CoverDerived { dir, inherited },
     164 => FindHeir { policy, after },
     110 => MovedAliases { former, protections },
     111 => InspectVersions { user, versions },

@@ -12,7 +12,7 @@ use super::proposals::Proposal;
 use super::protection::Protection;
 use super::requests::AccessRequest;
 use super::{Change, Expr, Rules};
-use crate::access::guard::{DirLookup, Junctions, SourceCopies, VersionTrace, LiftAsk, Product};
+use crate::access::guard::{DirLookup, Junctions, LiftAsk, Product, SourceCopies, VersionTrace};
 use crate::access::principal::Principal;
 use crate::codec::{self, CodecError};
 use crate::ids::{Epoch, Ino, SlotId, SpaceId, VolumeId};
@@ -154,7 +154,7 @@ pub enum VolumeAsk {
     /// `Products`; see [`crate::access::guard::Judge::products`]. Nodes before feature level 12 lack it.
     Products(Bytes),
     /// `Done`. As `Inherit`, but a governor may name a directory that only snapshots have. Needs feature level 12.
-    Cover { dir: Birth, inherited: Inherited },
+    CoverDerived { dir: Birth, inherited: Inherited },
     /// `Heir`; see [`crate::access::guard::Judge::find_heir`]. Nodes before feature level 12 lack it.
     FindHeir { policy: String, after: u64 },
     /// `Done`. Audits the caller's reads, each as a directory and an inode in it. Nodes before feature level 12 lack it.

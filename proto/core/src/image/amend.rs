@@ -47,10 +47,11 @@ impl LaterState {
             keys::site_access_key(0),
             keys::site_account(TenantId(0), "", ""),
             keys::site_request(0),
+            keys::site_erasure(0, 0, 0),
         ];
 
         let mut all = BTreeMap::new();
-        for table in samples.iter().map(|sample| keys::site_table(sample)).chain(keys::site_erasure_tables()) {
+        for table in samples.iter().map(|sample| keys::site_table(sample)) {
             records::scan(view, table, |key, value| {
                 all.insert(Bytes::copy_from_slice(key), value.clone());
                 Ok(ControlFlow::Continue(()))
@@ -62,12 +63,10 @@ impl LaterState {
     /// Adds its records of erasures to an earlier cluster state, and returns those that were new.
     pub fn add_erasures(&self, out: &mut Overlay<'_>) -> Result<Vec<Erasure>, ViewError> {
         let mut added = Vec::new();
-        for (key, value) in keys::site_erasure_tables().into_iter().flat_map(|table| self.0.range(table)) {
+        for (key, value) in self.0.range(keys::site_table(&keys::site_erasure(0, 0, 0))) {
             if out.get(key)?.is_none() {
                 out.put(key.clone(), value.clone());
-                if keys::is_site_table(key, &keys::site_erasure(0, 0, 0)) {
-                    added.extend(records::get::<Erasure>(&self.0, key)?);
-                }
+                added.extend(records::get::<Erasure>(&self.0, key)?);
             }
         }
         Ok(added)

@@ -58,7 +58,9 @@ fn site_class(table: u8) -> Option<Class> {
         // The revocation list, users, access keys with their terms, and accounts.
         80 | 81 | 83..=85 => Some(Class::Cluster),
         // Governance: rules, requests, the audit trail, the catalog, releases, proposals and erasures.
-        160..=170 | 172..=179 => Some(Class::Cluster),
+        160..=170 => Some(Class::Cluster),
+        // The audit archive, requests for lifts, and the strict policies.
+        173 | 174 | 178 | 179 => Some(Class::Cluster),
         // The catalog entries of replaced volumes.
         131 | 132 => Some(Class::Cluster),
         // The holders of pins, and the dependents at other sites.
@@ -176,11 +178,6 @@ pub(crate) fn all_received() -> KeyRange {
 /// The cluster's import.
 pub(crate) fn site_import() -> Bytes {
     Key::of(SITE).u8(12).done()
-}
-
-/// The cluster's records of erasures.
-pub(crate) fn site_erasure_tables() -> [KeyRange; 2] {
-    [168, 176].map(|table| prefixed(&[SITE, table]))
 }
 
 /// When the cluster's last backup began.

@@ -132,6 +132,9 @@ impl<T: Serialize> WithCoverage<T> {
         for each in self.coverage.iter().flat_map(|coverage| &coverage.covered) {
             text += &format!("\n{} {verb} the policy from {}", safe(&each.path), safe(&each.input));
         }
+        for path in self.coverage.iter().flat_map(|coverage| &coverage.volumes) {
+            text += &format!("\nthe volume at {} {verb} the policy", safe(path));
+        }
         show(json, self, |_| text)?;
         self.coverage.as_ref().map_or(Ok(()), Coverage::check).doing(COVERING)
     }

@@ -140,7 +140,7 @@ pub fn may_have_dependent(
     Ok(false)
 }
 
-pub(super) /// The protected aliases that lead to another version in `volume` than in `former`: the path of each, and its change in
+/// The protected aliases that lead to another version in `volume` than in `former`: the path of each, and its change in
 /// words. A volume that is gone has no aliases.
 ///
 /// # Errors
@@ -186,7 +186,7 @@ fn alias_target(
     Ok(Some((target, version)))
 }
 
-fn descend(
+pub(super) fn descend(
     view: &dyn View,
     volume: VolumeId,
     mut at: Ino,

@@ -4,9 +4,9 @@
 //! path: every directory on the way must be searchable, and every policy on the way must allow the request. For that to
 //! be exact, all hard links of a file are in one directory.
 
-mod copies;
 mod below;
 mod callers;
+mod copies;
 mod edit;
 mod erased;
 mod index;
@@ -43,8 +43,8 @@ use crate::namespace::restrictions::RestrictionSummary;
 use crate::namespace::{records, snapshot};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
-pub use copies::{SOURCE_XATTR, SourceCopies, SourceFiles, VersionTrace, find_source, trace_version};
 pub use below::{GovernedJunction, governed_junctions};
+pub use copies::{SOURCE_XATTR, SourceCopies, SourceFiles, VersionTrace, find_source, trace_version};
 pub use edit::{Edit, Mirrored, for_mirror};
 pub use erased::ErasureFilter;
 pub use index::BindingCache;

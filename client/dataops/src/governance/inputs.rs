@@ -1,0 +1,193 @@
+//! The inodes that something is derived from, so that their policies can be asked for again before it is committed.
+//!
+//! A cluster without TLS has no policies, and is not asked.
+
+use std::collections::HashSet;
+
+use futures::TryStreamExt;
+use futures::future::BoxFuture;
+use weft_client::fs::Fs;
+use weft_client::governance::Governance;
+use weft_client::inheritance::Governing;
+use weft_client::{Flags, Ino, Kind, Resolved, Volume};
+
+use super::inheritance::InputPolicies;
+use super::{governance, now_s, policies};
+use crate::error::{At, Error, Result, optional, visible};
+use crate::path::{canonicalize, split};
+
+/// Inputs and sources, with the policies that they had when they were added.
+#[derive(Clone, Default)]
+pub(crate) struct Origins {
+    pub(crate) policies: InputPolicies,
+    batches: Vec<Batch>,
+}
+
+/// Inodes of one input, in one volume or snapshot.
+#[derive(Clone)]
+struct Batch {
+    volume: Volume,
+    inos: Vec<Ino>,
+    input: String,
+}
+
+impl Origins {
+    /// Adds the object at a path, which people know as `input`, without what is below it.
+    pub(crate) fn add_path<'a>(&'a mut self, fs: &'a Fs, path: &'a str, input: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if !fs.client().is_authenticated() {
+                return Ok(());
+            }
+
+            let Resolved { volume, found } = fs.locate(path).await?;
+            let governing = volume.governing(fs.cred(), &[found.ino]).await.at(path)?.pop().flatten();
+            self.policies.add(&governing.ok_or_else(|| Error::NotFound(format!("{path} was removed")))?, input);
+            self.batches.push(Batch { volume, inos: vec![found.ino], input: input.into() });
+            Ok(())
+        })
+    }
+
+    /// Adds those of the inodes that exist.
+    pub(crate) async fn add_inodes(&mut self, fs: &Fs, inodes: Vec<(Volume, Ino)>, input: &str) -> Result<()> {
+        for batch in batches(inodes, input) {
+            batch.add_to(fs, &mut self.policies).await?;
+            self.batches.push(batch);
+        }
+        Ok(())
+    }
+
+    /// As [`Origins::add_path`], with the directories below it. One that a policy closes to this user is no input.
+    pub(crate) fn add_tree<'a>(&'a mut self, fs: &'a Fs, path: &'a str, input: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if !fs.client().is_authenticated() {
+                return Ok(());
+            }
+            self.add_path(fs, path, input).await?;
+            let top = fs.locate(path).await?;
+            if !has_subdirectories(&top) {
+                return Ok(());
+            }
+
+            if top.found.flags().has(Flags::SEALED) && !may_have_attachments(fs, &top.volume, path).await? {
+                return Ok(());
+            }
+
+            // Without a strict policy, publishing does not depend on other volumes, or on the size of an unguarded one.
+            let any_strict = !fs.client().strict_policies().await?.is_empty();
+            if !any_strict && top.volume.attachments(fs.cred()).await.at(path)?.is_none() {
+                return Ok(());
+            }
+
+            let known = governance(fs).await?;
+            let mut entered = HashSet::from([top.volume.id()]);
+            let mut left = vec![path.to_string()];
+            while let Some(dir) = left.pop() {
+                if known.rules.policies.iter().all(|policy| self.policies.passes_on(&policy.name)) {
+                    break;
+                }
+
+                let below = visible(subdirectories(fs, &dir, any_strict).await)?.unwrap_or_default();
+                let inodes = below.iter().map(|(_, each)| (each.volume.clone(), each.found.ino)).collect();
+                let mut answers = Vec::new();
+                for batch in batches(inodes, input) {
+                    answers.extend(batch.volume.governing(fs.cred(), &batch.inos).await.at(&dir)?);
+                }
+
+                let mut admitted = Vec::new();
+                for ((path, each), governing) in below.into_iter().zip(answers) {
+                    let Some(governing) = governing.filter(|governing| admits(&known, governing)) else { continue };
+                    self.policies.add(&governing, &path);
+                    // Junctions can form a cycle.
+                    if has_subdirectories(&each) && (each.found.ino != Ino::ROOT || entered.insert(each.volume.id())) {
+                        left.push(path);
+                    }
+                    admitted.push((each.volume, each.found.ino));
+                }
+                self.batches.extend(batches(admitted, input));
+            }
+            Ok(())
+        })
+    }
+
+    /// Lets a directory that has inherited [`Origins::policies`] also inherit those that have come since.
+    pub(crate) async fn apply_new(&self, fs: &Fs, volume: &Volume, dir: Ino) -> Result<()> {
+        let mut now = self.policies.clone();
+        for batch in &self.batches {
+            batch.add_to(fs, &mut now).await?;
+        }
+        if now.inherited() == self.policies.inherited() { Ok(()) } else { now.apply(fs, volume, dir).await }
+    }
+
+    /// Also passes on the policies that are not strict, unless they govern `target` already.
+    pub(crate) async fn pass_on_to(&mut self, fs: &Fs, target: &str) -> Result<()> {
+        let present = self.present_at(fs, target).await?;
+        self.policies.pass_on_except(&present);
+        Ok(())
+    }
+
+    /// See [`InputPolicies::warning`]. `target` need not exist.
+    pub(crate) async fn warning(&self, fs: &Fs, target: &str) -> Result<Option<String>> {
+        let present = self.present_at(fs, target).await?;
+        Ok(self.policies.warning(target, &present))
+    }
+
+    /// The policies of `target`, which matter only if an input has one that is not passed on.
+    async fn present_at(&self, fs: &Fs, target: &str) -> Result<Vec<String>> {
+        if self.policies.warning(target, &[]).is_none() {
+            return Ok(Vec::new());
+        }
+        Box::pin(policies::nearest(fs, target, false)).await
+    }
+}
+
+impl Batch {
+    async fn add_to(&self, fs: &Fs, policies: &mut InputPolicies) -> Result<()> {
+        let all = self.volume.governing(fs.cred(), &self.inos).await.at(&self.input)?;
+        all.iter().flatten().for_each(|governing| policies.add(governing, &self.input));
+        Ok(())
+    }
+}
+
+/// Keeps the order.
+fn batches(inodes: Vec<(Volume, Ino)>, input: &str) -> Vec<Batch> {
+    let mut all: Vec<Batch> = Vec::new();
+    for (volume, ino) in inodes {
+        match all.last_mut() {
+            Some(last) if last.volume.is_same(&volume) => last.inos.push(ino),
+            _ => all.push(Batch { volume, inos: vec![ino], input: input.into() }),
+        }
+    }
+    all
+}
+
+fn has_subdirectories(dir: &Resolved) -> bool {
+    dir.found.kind == Kind::Directory && dir.found.nlink != 2
+}
+
+/// Spares the walk of a release, inside which nothing inherits by itself.
+async fn may_have_attachments(fs: &Fs, volume: &Volume, dir: &str) -> Result<bool> {
+    let Some(all) = volume.attachments(fs.cred()).await.at(dir)? else { return Ok(false) };
+    let dir = canonicalize(fs, dir).await?;
+    let through = format!("/{}/", split(&dir).1);
+    Ok(all.iter().any(|(path, _)| path.contains(&through)))
+}
+
+fn admits(known: &Governance, governing: &Governing) -> bool {
+    let Some(user) = &known.caller else { return true };
+    let mut all = governing.attached.iter().chain(&governing.strict);
+    all.all(|policy| known.rules.decide_inherited(policy, user, now_s()).allows())
+}
+
+async fn subdirectories(fs: &Fs, dir: &str, with_junctions: bool) -> Result<Vec<(String, Resolved)>> {
+    let mut found = Vec::new();
+    let Some(mut entries) = optional(fs.read_dir(dir).await)? else { return Ok(found) };
+    while let Some(entry) = entries.try_next().await? {
+        if entry.kind() == Kind::Directory
+            && (with_junctions || !entry.is_junction())
+            && let Some(resolved) = visible(entry.locate().await.map_err(Error::from))?
+        {
+            found.push((entry.path().display().to_string(), resolved));
+        }
+    }
+    Ok(found)
+}
