@@ -26,7 +26,10 @@ use crate::{codec, keys, machine};
 
 /// The most directories of one step, and of one page.
 pub const MAX_BATCH: usize = 64;
-const MAX_INHERITED: u64 = 64;
+/// The most policies that one directory inherits.
+pub(crate) const MAX_INHERITED: u64 = 64;
+/// Bounds the summary, which every request to the space reads.
+const MAX_POLICIES_IN_SPACE: u64 = 4096;
 /// For a tree with more entries, all leases of its volume are recalled.
 const MAX_SEARCHED_ENTRIES: usize = 4096;
 
@@ -187,6 +190,8 @@ pub(crate) fn store(out: &mut Overlay<'_>, space: SpaceId, list: &[(Birth, Restr
             Refusal::check_size("the name of an input", input.len() as u64, MAX_TEXT as u64)?;
             if !summary.policies.contains(policy) {
                 summary.policies.push(policy.clone());
+                let count = summary.policies.len() as u64;
+                Refusal::check_size("the list of a volume's inherited policies", count, MAX_POLICIES_IN_SPACE)?;
             }
         }
 

@@ -11,6 +11,7 @@ use crate::governance::hints::Birth;
 use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
 use crate::keys;
 use crate::namespace::fail::Fail;
+use crate::namespace::flags::Flags;
 use crate::namespace::inode::Dirent;
 use crate::namespace::labels::ancestry;
 use crate::namespace::op::{Op, RenameMode};
@@ -105,6 +106,11 @@ impl<'a> ErasureFilter<'a> {
         let find = || -> Result<Vec<u64>, Fail> {
             let layers = seen(self.view, self.volume, epoch)?;
             let mut found = Vec::new();
+            // The request needs no permission, so it must not scan any other directory.
+            if records::inode_if(&layers, self.volume, dir)?.is_none_or(|dir| !dir.flags().has(Flags::LEDGER)) {
+                return Ok(found);
+            }
+
             for (name, ino) in entries(&layers, self.volume, dir)? {
                 let Ok(version) = name.parse::<u64>() else { continue };
                 let time = records::named_inode(&layers, self.volume, ino)?.btime;

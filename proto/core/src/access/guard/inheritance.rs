@@ -8,7 +8,7 @@ use crate::ids::{Epoch, Ino, SpaceId};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Inode, Kind};
 use crate::namespace::records;
-use crate::namespace::restrictions::{Inherited, Restriction, RestrictionSummary};
+use crate::namespace::restrictions::{Inherited, MAX_INHERITED, Restriction, RestrictionSummary};
 use crate::refusal::Refusal;
 use crate::view::ViewError;
 
@@ -49,6 +49,7 @@ impl<'a> Judge<'a> {
     }
 
     fn check_inherit(&mut self, dir: Ino, inherited: &[Inherited]) -> Result<Birth, Fail> {
+        Refusal::check_size("the list of inherited policies", inherited.len() as u64, MAX_INHERITED)?;
         let place = self.place(None, dir)?;
         let inode = place.inode();
         if inode.kind != Kind::Directory || dir == Ino::ROOT || inherited.iter().any(|each| each.is_lifted) {
