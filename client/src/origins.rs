@@ -51,16 +51,16 @@ impl Origins {
     }
 }
 
-/// 0 for the id of a real process.
+/// 0 for the id of a real process, also with the mark of a guest in its top bit.
 pub(crate) fn tag_in(pid: u32) -> u32 {
-    if pid >= FIRST_TAG { pid } else { 0 }
+    if pid & FIRST_TAG != 0 { pid } else { 0 }
 }
 
 /// The tag of a write-back batch, if all its items have the same.
 pub(crate) fn tag_of_batch(op: &Op) -> Option<u32> {
     let Op::Held { items, .. } = op else { return None };
     let pid = items.first()?.cred.pid;
-    (pid >= FIRST_TAG && items.iter().all(|item| item.cred.pid == pid)).then_some(pid)
+    (tag_in(pid) != 0 && items.iter().all(|item| item.cred.pid == pid)).then_some(pid)
 }
 
 impl Client {

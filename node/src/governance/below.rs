@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
 use weft_core::access::guard::{Edit, GovernedJunction, governed_junctions};
 use weft_core::access::principal::Principal;
 use weft_core::entry::Cred;
@@ -33,6 +34,10 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(15);
 const INTERVAL: Duration = Duration::from_secs(1);
 /// A junction is made just after its volume, and may have been decided under earlier rules.
 const ROUNDS: u8 = 2;
+/// A search that fails after binding a volume leaves the nested ones to a leader whose rounds may be over.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// Fewer failures in a row are usual during an election.
+const FAILURES_PER_WARNING: u64 = 30;
 const RETRY_AFTER_MS: u32 = 100;
 
 /// One search for the volumes below a policy.
@@ -238,6 +243,8 @@ impl Enforcer {
 pub(super) async fn reconcile(enforcer: &Enforcer, groups: &Groups) {
     let mut known = None;
     let mut rounds = BTreeMap::new();
+    let mut failures = BTreeMap::new();
+    let mut started = Instant::now();
     loop {
         tokio::time::sleep(INTERVAL).await;
         let strict = enforcer.strict();
@@ -249,8 +256,9 @@ pub(super) async fn reconcile(enforcer: &Enforcer, groups: &Groups) {
         let map = enforcer.map.get();
         let slots: Vec<_> = map.volumes.iter().map(|volume| (volume.id, volume.slot, volume.is_live())).collect();
         let state = Some((strict.clone(), slots));
-        if known != state {
+        if known != state || started.elapsed() >= REPEAT_INTERVAL {
             known = state;
+            started = Instant::now();
             rounds.clear();
         }
 
@@ -261,11 +269,17 @@ pub(super) async fn reconcile(enforcer: &Enforcer, groups: &Groups) {
                 continue;
             }
 
-            match enforcer.cover_all(&group, &map, &strict).await {
+            let result = enforcer.cover_all(&group, &map, &strict).await;
+            let failed: &mut u64 = failures.entry(group.id()).or_default();
+            *failed = if result.is_ok() { 0 } else { *failed + 1 };
+            match result {
                 Ok(()) => *done += 1,
                 Err(refusal @ Refusal::InUse { .. }) => {
                     tracing::warn!(%refusal, "a volume below a strict policy is not covered");
                     *done += 1;
+                }
+                Err(refusal) if failed.is_multiple_of(FAILURES_PER_WARNING) => {
+                    tracing::warn!(%refusal, "volumes below strict policies may be open: the search keeps failing");
                 }
                 Err(refusal) => tracing::debug!(%refusal, "failed to cover the volumes below strict policies"),
             }

@@ -14,6 +14,7 @@ use weft_core::entry::Cred;
 use weft_core::governance::catalog::CatalogEntry;
 use weft_core::governance::{GovernAnswer, Inspection, VolumeAsk};
 use weft_core::ids::{Ino, SlotId, VolumeId};
+use weft_core::level::FeatureLevel;
 use weft_core::name::Name;
 use weft_core::refusal::Refusal;
 use weft_core::site::Volume;
@@ -121,6 +122,8 @@ impl Enforcer {
         let anyone = Who::Plain;
         let mut request = self.request(&anyone, None, volume.0).ok_or(Refusal::Denied)?;
         request.user = user;
+        // Without an envelope it would count as an old client, which no strict policy admits.
+        request.level = FeatureLevel::MAX;
         request.inspect_versions(group, &Cred::root(), versions).await
     }
 }

@@ -66,7 +66,7 @@ pub(crate) struct Request<'a> {
     pub(super) rules: Arc<Rules>,
     /// The names of the strict policies.
     pub(super) strict: Arc<[String]>,
-    level: FeatureLevel,
+    pub(super) level: FeatureLevel,
     pub(super) gateway: bool,
     /// The text of its [`weft_core::governance::audit::Origin`].
     pub(super) origin: String,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weft_core::access::guard::ErasureFilter;
 use weft_core::entry::Caller;
 use weft_core::ids::Ino;
 use weft_core::namespace::labels::Guard;
@@ -28,6 +29,12 @@ impl Request<'_> {
         mut outcome: Outcome,
     ) -> Result<Outcome, Refusal> {
         group.read_local(|view| {
+            if let Some(erased) = ErasureFilter::of(view, self.volume)?
+                && let Err(refusal) = erased.op(&mut op)?
+            {
+                return Ok(Err(refusal));
+            }
+
             let Some((space, guard)) = Guard::of_volume(view, self.volume)? else { return Ok(Ok(())) };
             if self.strict.is_empty() && RestrictionSummary::of(view, space)?.position == 0 {
                 return Ok(Ok(()));
