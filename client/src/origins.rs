@@ -51,9 +51,9 @@ impl Origins {
     }
 }
 
-/// 0 for the id of a real process, also with the mark of a guest in its top bit.
+/// 0 for the id of a real process, also with the higher bit that marks a guest.
 pub(crate) fn tag_in(pid: u32) -> u32 {
-    if pid & FIRST_TAG != 0 { pid } else { 0 }
+    if (FIRST_TAG..2 * FIRST_TAG).contains(&pid) { pid } else { 0 }
 }
 
 /// The tag of a write-back batch, if all its items have the same.

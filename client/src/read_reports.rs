@@ -2,7 +2,8 @@
 //! serves them from its caches.
 //!
 //! The first reads of each minute are reported before they return, so that a short process that is killed hides none.
-//! The others are batched. A report stays queued until a leader has it, and a full queue holds up reads.
+//! The others are batched. A report stays queued until a leader has it, and a long queue slows reads down. No read
+//! fails for its report, and a circuit breaker ends all waiting for the minute once a report has failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use weft_core::entry::Cred;
 use weft_core::governance::VolumeAsk;
 use weft_core::governance::audit::MAX_BATCH;
@@ -25,9 +26,12 @@ use crate::volume::Volume;
 
 /// The reads in a minute that wait for their report.
 const MAX_PROMPT: usize = 64;
-const PROMPT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The reads that one queue holds.
-const MAX_QUEUED: usize = 16 << 10;
+/// The longest wait of one read. Once those of a minute add up to this, only backpressure causes more.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+/// From this length of a queue on, readers send its batches themselves.
+const BACKPRESSURE_LEN: usize = 16 << 10;
+/// The reads that all queues hold. Without a leader, only cached files add to them.
+const MAX_QUEUED: usize = 1 << 20;
 const INTERVAL: Duration = Duration::from_millis(250);
 const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKOFF: Duration = Duration::from_secs(5);
@@ -52,40 +56,69 @@ pub(crate) struct ReadReports(Mutex<State>);
 struct State {
     /// None is empty.
     queues: BTreeMap<Scope, BTreeSet<Read>>,
-    minute: i64,
-    /// The reads that have waited in that minute.
+    /// The sum of their lengths.
+    len: usize,
+    minute: Minute,
+}
+
+#[derive(Default)]
+struct Minute {
+    number: i64,
+    /// The reads that have waited for their own report.
     prompt: BTreeSet<(Scope, Read)>,
+    waited: Duration,
+    has_failed: bool,
+    has_dropped: bool,
 }
 
 impl ReadReports {
-    /// Returns whether the read waits for its report.
-    fn push(&self, scope: Scope, read: Read, minute: i64) -> bool {
+    /// Queues a read, and returns the reports that it waits for.
+    fn push(&self, scope: Scope, read: Read, number: i64) -> Vec<Read> {
         let mut state = self.0.lock();
-        if state.minute != minute {
-            state.minute = minute;
-            state.prompt.clear();
+        let State { queues, len, minute } = &mut *state;
+        if minute.number != number {
+            *minute = Minute { number, ..Minute::default() };
         }
 
-        state.queues.entry(scope).or_default().insert(read);
-        state.prompt.len() < MAX_PROMPT && state.prompt.insert((scope, read))
+        if *len >= MAX_QUEUED {
+            if !std::mem::replace(&mut minute.has_dropped, true) {
+                tracing::error!("reads are missing from the audit trail: the cluster takes no reports");
+            }
+            return Vec::new();
+        }
+        let queue = queues.entry(scope).or_default();
+        *len += usize::from(queue.insert(read));
+
+        if minute.has_failed {
+            return Vec::new();
+        }
+        if queue.len() >= BACKPRESSURE_LEN {
+            // The background task starts at the other end.
+            return queue.iter().rev().take(MAX_BATCH).copied().collect();
+        }
+        let may_wait = minute.waited < MAX_WAIT && minute.prompt.len() < MAX_PROMPT;
+        if may_wait && minute.prompt.insert((scope, read)) { vec![read] } else { Vec::new() }
     }
 
-    fn queued(&self, scope: Scope) -> usize {
-        self.0.lock().queues.get(&scope).map_or(0, BTreeSet::len)
+    fn note_wait(&self, waited: Duration, has_arrived: bool) {
+        let mut state = self.0.lock();
+        state.minute.waited += waited;
+        state.minute.has_failed |= !has_arrived;
     }
 
-    fn peek(&self, scope: Scope, limit: usize) -> Vec<Read> {
-        self.0.lock().queues.get(&scope).into_iter().flatten().take(limit).copied().collect()
+    fn peek(&self, scope: Scope) -> Vec<Read> {
+        self.0.lock().queues.get(&scope).into_iter().flatten().copied().collect()
     }
 
     fn remove(&self, scope: Scope, reads: &[Read]) {
         let mut state = self.0.lock();
-        let Some(queue) = state.queues.get_mut(&scope) else { return };
+        let State { queues, len, .. } = &mut *state;
+        let Some(queue) = queues.get_mut(&scope) else { return };
         for read in reads {
-            queue.remove(read);
+            *len -= usize::from(queue.remove(read));
         }
         if queue.is_empty() {
-            state.queues.remove(&scope);
+            queues.remove(&scope);
         }
     }
 }
@@ -93,32 +126,28 @@ impl ReadReports {
 impl Volume {
     /// Tells the audit trail that the caller got the contents of a file, or of files below a directory, from a copy or
     /// a cache. It is recorded if that is governed or released. [`crate::File`] reports its reads itself.
-    ///
-    /// # Errors
-    /// Too many reports are waiting, and the cluster takes none.
-    pub async fn report_read(&self, cred: &Cred, ino: Ino) -> Result<()> {
-        self.report_read_in(cred, ino, ino).await
+    pub async fn report_read(&self, cred: &Cred, ino: Ino) {
+        self.report_read_in(cred, ino, ino).await;
     }
 
-    pub(crate) fn report_read_in<'a>(&'a self, cred: &'a Cred, dir: Ino, ino: Ino) -> BoxFuture<'a, Result<()>> {
+    pub(crate) fn report_read_in<'a>(&'a self, cred: &'a Cred, dir: Ino, ino: Ino) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let shared = &self.client.shared;
             if !shared.servers.reports_reads() || !self.client.is_authenticated() {
-                return Ok(());
+                return;
             }
 
             let epoch = (!self.is_live()).then(|| self.epoch());
             let scope = Scope { group: self.info.group, volume: self.info.id, epoch, tag: tag_in(cred.pid) };
-            let reports = &shared.read_reports;
-            if reports.queued(scope) >= MAX_QUEUED {
-                send(shared, scope, &reports.peek(scope, MAX_BATCH)).await?;
+            let awaited = shared.read_reports.push(scope, (dir, ino), shared.parts.clock.now().secs / 60);
+            if awaited.is_empty() {
+                return;
             }
 
-            if reports.push(scope, (dir, ino), shared.parts.clock.now().secs / 60) {
-                // After a failure it is still queued.
-                let _ = timeout(PROMPT_TIMEOUT, send(shared, scope, &[(dir, ino)])).await;
-            }
-            Ok(())
+            // After a failure they are still queued.
+            let started = Instant::now();
+            let sent = timeout(MAX_WAIT, send(shared, scope, &awaited)).await;
+            shared.read_reports.note_wait(started.elapsed(), matches!(sent, Ok(Ok(()))));
         })
     }
 }
@@ -141,7 +170,7 @@ pub(crate) fn flush(shared: &Shared) -> BoxFuture<'_, bool> {
 }
 
 async fn flush_queue(shared: &Shared, scope: Scope) -> bool {
-    let reads = shared.read_reports.peek(scope, usize::MAX);
+    let reads = shared.read_reports.peek(scope);
     for batch in reads.chunks(MAX_BATCH) {
         if !matches!(timeout(BATCH_TIMEOUT, send(shared, scope, batch)).await, Ok(Ok(()))) {
             return false;
@@ -168,4 +197,28 @@ fn send<'a>(shared: &'a Shared, scope: Scope, reads: &'a [Read]) -> BoxFuture<'a
         }
         Ok(())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_stop_waiting_for_a_slow_or_absent_leader() {
+        let reports = ReadReports::default();
+        let scope = Scope { group: GroupId(1), volume: VolumeId(1), epoch: None, tag: 0 };
+        let awaited = |ino: usize, minute: i64| reports.push(scope, (Ino::ROOT, Ino(ino as u64)), minute).len();
+
+        assert_eq!(awaited(0, 0), 1);
+        reports.note_wait(MAX_WAIT, true);
+        assert_eq!(awaited(1, 0), 0);
+        assert_eq!(awaited(1, 1), 1);
+
+        reports.note_wait(Duration::ZERO, false);
+        assert!((0..BACKPRESSURE_LEN).all(|ino| awaited(ino, 1) == 0));
+        assert_eq!(awaited(0, 2), MAX_BATCH);
+
+        reports.remove(scope, &reports.peek(scope));
+        assert_eq!(reports.0.lock().len, 0);
+    }
 }

@@ -385,7 +385,7 @@ impl Volume {
         match target_volume.apply(cred, op).await? {
             Outcome::Copied { len, attr } => {
                 let attr = target_volume.merged(attr);
-                self.report_read(cred, source).await?;
+                self.report_read(cred, source).await;
                 Ok((len, attr))
             }
             _ => Err(Error::unexpected("copy_range")),

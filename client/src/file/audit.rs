@@ -14,15 +14,12 @@ const PERIOD_S: i64 = 10;
 
 impl File {
     /// As [`crate::Volume::report_read`], for a caller that serves this file from a cache of its own.
-    ///
-    /// # Errors
-    /// As [`crate::Volume::report_read`].
-    pub async fn report_read(&self) -> Result<()> {
+    pub async fn report_read(&self) {
         let handle = &self.handle;
         let shared = &handle.volume.client.shared;
         let period = shared.parts.clock.now().secs / PERIOD_S;
         if !handle.read || handle.audited_period.load(Ordering::Relaxed) == period {
-            return Ok(());
+            return;
         }
 
         let (dir, may_be_released) = match self.cached_attr() {
@@ -30,10 +27,9 @@ impl File {
             None => (self.ino(), true),
         };
         if may_be_released || shared.servers.is_guarded(handle.volume.info.space) {
-            handle.volume.report_read_in(&handle.cred, dir, self.ino()).await?;
+            handle.volume.report_read_in(&handle.cred, dir, self.ino()).await;
         }
         handle.audited_period.store(period, Ordering::Relaxed);
-        Ok(())
     }
 
     /// As [`File::read_at`], for Weft's own metadata, such as a schema. The audit trail has only the `open`.

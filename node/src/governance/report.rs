@@ -1,7 +1,7 @@
 //! Sends a node's events to the audit trail. Accesses are coalesced and batched; a change is sent at once.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -26,6 +26,8 @@ pub(super) struct Reporter {
     sending: tokio::sync::Mutex<()>,
     /// The dropped events that the trail does not mention yet.
     dropped: AtomicU64,
+    /// The last flush failed, and no batch has arrived since.
+    is_stalled: AtomicBool,
 }
 
 impl Reporter {
@@ -36,6 +38,7 @@ impl Reporter {
             queue: Mutex::default(),
             sending: tokio::sync::Mutex::default(),
             dropped: AtomicU64::new(0),
+            is_stalled: AtomicBool::new(false),
         }
     }
 
@@ -56,16 +59,22 @@ impl Reporter {
         let counts = self.window.lock().advance(now, rules);
         counts.into_iter().for_each(|event| self.push(event));
 
-        if self.dropped.load(Ordering::Relaxed) > 0 && self.check_room().is_ok() {
+        if self.dropped.load(Ordering::Relaxed) > 0 && self.has_room() {
             let count = self.dropped.swap(0, Ordering::Relaxed);
             let detail = format!("{count} records are only in a node's log: the system group did not keep up");
             self.push(Event { time_ms: now * 1000, action: "audit-dropped".into(), detail, ..Event::default() });
         }
     }
 
-    /// Backpressure for the reads that clients report, well before events are dropped.
+    /// Backpressure for the reads that clients report, well before events are dropped. There is none while the system
+    /// group is down: a client may exit before it is back, and this node at least logs and counts what it drops.
     pub(super) fn check_room(&self) -> Result<(), Refusal> {
-        if self.queue.lock().len() < MAX_QUEUED / 2 { Ok(()) } else { Err(Refusal::Busy { retry_after_ms: 200 }) }
+        let accepts = self.has_room() || self.is_stalled.load(Ordering::Relaxed);
+        if accepts { Ok(()) } else { Err(Refusal::Busy { retry_after_ms: 200 }) }
+    }
+
+    fn has_room(&self) -> bool {
+        self.queue.lock().len() < MAX_QUEUED / 2
     }
 
     pub(super) fn push(&self, event: Event) {
@@ -90,9 +99,11 @@ impl Reporter {
                 }
                 self.change(Change::Record(batch)).await?;
                 self.queue.lock().drain(..count);
+                self.is_stalled.store(false, Ordering::Relaxed);
             }
         };
         if let failed @ (Err(_) | Ok(Err(_))) = tokio::time::timeout(SEND_TIMEOUT, send_all).await {
+            self.is_stalled.store(true, Ordering::Relaxed);
             tracing::debug!(?failed, "failed to send audit events");
         }
     }

@@ -101,7 +101,7 @@ impl Releases {
             if self.verify(release, Some(&dir)).await?.iter().all(harmless) {
                 let path = release.directory();
                 let version = self.fs.locate(&path).await?;
-                version.volume.report_read(self.fs.cred(), version.found.ino).await.at(&path)?;
+                version.volume.report_read(self.fs.cred(), version.found.ino).await;
                 return Ok(dir);
             }
             cache::remove(&dir).await?;

@@ -19,7 +19,7 @@ use super::search::{Plan, Ranked};
 use super::{ACTIVE, Batch, CONCURRENCY, Dataset, ExperimentId, FORMAT, Metric, NAME_TAG, Page, Pairs, Point, Run};
 use super::{RunId, Search, Status, Tracking};
 use crate::dir::Dir;
-use crate::error::{At, Error, Result, optional, visible};
+use crate::error::{Error, Result, optional, visible};
 use crate::path::join;
 
 pub(super) const ARTIFACTS: &str = "artifacts";
@@ -177,7 +177,7 @@ impl Tracking {
         let Some((log, attr)) = dir.open_file(LOG).await? else { return Ok(vec![Arc::default(); keys.len()]) };
         // A client asks for a long history in pages.
         if let Some(all) = keys.iter().map(|key| self.cache.get(&attr, key)).collect() {
-            log.report_read().await.at(&dir.path)?;
+            log.report_read().await;
             return Ok(all);
         }
 
@@ -318,7 +318,7 @@ impl Plan {
             let Some((Some((file, _)), _)) = visible(opened)? else { return Ok(None) };
 
             // The item may have come from the cache that all users share.
-            file.report_read().await.at(&dir.path)?;
+            file.report_read().await;
             Ok::<_, Error>(Some(found))
         });
         let readable = checks.buffered(CONCURRENCY).try_filter_map(|found| std::future::ready(Ok(found)));
