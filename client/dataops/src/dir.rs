@@ -37,6 +37,7 @@ pub(crate) struct Dir {
     pub(crate) volume: Volume,
     /// From when it was found.
     pub(crate) attr: Attr,
+    reports_reads: bool,
 }
 
 /// A file's content, and its attributes from before it was read.
@@ -49,7 +50,13 @@ impl Dir {
     pub(crate) fn open<'a>(fs: &'a Fs, path: &'a str) -> BoxFuture<'a, Result<Dir>> {
         Box::pin(async move {
             let resolved = fs.locate_fenced(path).await?;
-            Ok(Dir { fs: fs.clone(), path: path.into(), volume: resolved.volume, attr: resolved.found })
+            Ok(Dir {
+                fs: fs.clone(),
+                path: path.into(),
+                volume: resolved.volume,
+                attr: resolved.found,
+                reports_reads: true,
+            })
         })
     }
 
@@ -84,7 +91,23 @@ impl Dir {
 
     /// A subdirectory from [`Dir::subdirectories`].
     pub(crate) fn listed(&self, entry: &str, attr: Attr) -> Dir {
-        Dir { fs: self.fs.clone(), path: join(&self.path, entry), volume: self.volume.clone(), attr }
+        Dir {
+            fs: self.fs.clone(),
+            path: join(&self.path, entry),
+            volume: self.volume.clone(),
+            attr,
+            reports_reads: true,
+        }
+    }
+
+    /// For a search, which reports only its results to the audit trail as read.
+    pub(crate) fn unreported(&self) -> Dir {
+        Dir { reports_reads: false, ..self.clone() }
+    }
+
+    /// Reads from one of its files.
+    pub(crate) async fn read_at(&self, file: &File, offset: u64, len: usize) -> weft_client::Result<Bytes> {
+        if self.reports_reads { file.read_at(offset, len).await } else { file.read_metadata_at(offset, len).await }
     }
 
     /// Creates a subdirectory with the user's umask, unless it exists.
@@ -258,7 +281,7 @@ impl Dir {
     fn read_bytes<'a>(&'a self, entry: &'a str, mut found: Option<Attr>) -> BoxFuture<'a, Result<Option<Stored>>> {
         Box::pin(async move {
             while let Some((file, attr)) = self.open_found(entry, found).await? {
-                let read = file.read_at(0, MAX_DOCUMENT_BYTES.min(attr.size as usize)).await;
+                let read = self.read_at(&file, 0, MAX_DOCUMENT_BYTES.min(attr.size as usize)).await;
                 if let Some(bytes) = optional(read.at(join(&self.path, entry)))? {
                     return Ok(Some(Stored { bytes, attr }));
                 }

@@ -43,6 +43,10 @@ impl Request<'_> {
     /// An extent map may be fetched ahead or for a `HEAD`, so it counts as a read only if the client reports none.
     pub(super) fn classify_query(&self, query: &Query, notes: &mut [Note]) {
         let query = if let Query::At { query, .. } = query { &**query } else { query };
+        if matches!(query, Query::Access { .. }) {
+            notes.iter_mut().filter(|note| note.action == action::WRITE).for_each(|note| note.action = action::INSPECT);
+        }
+
         for note in notes.iter_mut().filter(|note| note.action == action::READ) {
             let has_extents = match query {
                 Query::Open { .. } | Query::Map { .. } => true,
@@ -55,6 +59,24 @@ impl Request<'_> {
                 note.action = action::OPEN;
             }
         }
+    }
+
+    /// Records the source of an allowed copy from another volume under that volume, and returns the other notes.
+    pub(super) fn note_copy_source(&self, group: &Group, op: &Op, notes: Vec<Note>) -> Vec<Note> {
+        let source = match op {
+            Op::CopyRange { source_volume, .. } if *source_volume != self.volume => self.for_volume(*source_volume),
+            _ => return notes,
+        };
+
+        let (reads, others): (Vec<Note>, Vec<Note>) = notes.into_iter().partition(|note| note.right == Right::Read);
+        for mut note in reads {
+            // The copy may still fail.
+            if self.reports_reads && note.action == action::READ {
+                note.action = action::OPEN;
+            }
+            source.note(group, &note);
+        }
+        others
     }
 
     pub(super) fn note(&self, group: &Group, note: &Note) {
@@ -71,6 +93,7 @@ impl Request<'_> {
             action::READ if note.policies.is_empty() && !facts.is_released => return,
             // A gateway reports the reads of its users under their names.
             action::READ if is_detailed && (facts.is_bookkeeping || self.gateway) => action::OPEN,
+            action::INSPECT if !is_detailed && note.right == Right::Write => action::WRITE,
             action::OPEN | action::INSPECT if !is_detailed => action::READ,
             action::DELETE if !is_detailed => action::WRITE,
             other => other,

@@ -263,7 +263,10 @@ impl Request<'_> {
             allowed => allowed,
         };
         match allowed {
-            Ok(prerequisite) => self.prepare(group, prerequisite).await.map(|()| (notes, None)),
+            Ok(prerequisite) => {
+                self.prepare(group, prerequisite).await?;
+                Ok((self.note_copy_source(group, op, notes), None))
+            }
             Err(refusal) => Ok((notes, Some(Err(refusal)))),
         }
     }

@@ -1,6 +1,7 @@
 //! Callers with access keys, who need the right to read the version that answers them.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use base64::Engine;
@@ -67,7 +68,7 @@ impl Keys {
     }
 
     /// Takes the key out of the headers, so that the model server never sees it.
-    pub(super) async fn authenticate(&self, headers: &mut HeaderMap) -> Result<Authenticated, Rejection> {
+    pub(super) async fn authenticate(&self, headers: &mut HeaderMap, from: IpAddr) -> Result<Authenticated, Rejection> {
         if !self.are_accepted {
             return Err(Rejection::Plaintext);
         }
@@ -77,7 +78,7 @@ impl Keys {
 
         let find = async {
             self.identities.verify(&key, secret.as_bytes()).await?;
-            self.identities.caller(&key).await
+            self.identities.caller_via(&key, "endpoint", Some(from)).await
         };
         match timeout(CHECK_TIMEOUT, find).await {
             Ok(Ok(caller)) => Ok(Authenticated { key, caller }),

@@ -105,7 +105,7 @@ impl Proxy {
         let (mut head, body) = request.into_parts();
         let mut who = None;
         if self.keys.are_required {
-            who = Some(self.keys.authenticate(&mut head.headers).await?);
+            who = Some(self.keys.authenticate(&mut head.headers, peer.ip()).await?);
         }
 
         let mut share = Share::default();
@@ -119,7 +119,7 @@ impl Proxy {
         let target = choose(&self.arms.read(), ticket(&head)).and_then(lease);
         if let Some((pool, _)) = &target {
             if who.is_none() && pool.needs_key() {
-                who = Some(self.keys.authenticate(&mut head.headers).await?);
+                who = Some(self.keys.authenticate(&mut head.headers, peer.ip()).await?);
             }
             if let Some(who) = &who {
                 self.keys.authorize(who, pool).await?;

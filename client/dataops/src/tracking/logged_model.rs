@@ -237,7 +237,7 @@ impl Tracking {
                     return Ok(Some((model, dir)));
                 }
 
-                let Some(model) = visible(load(&dir, id).await)?.map(Arc::new) else { return Ok(None) };
+                let Some(model) = visible(load(&dir.unreported(), id).await)?.map(Arc::new) else { return Ok(None) };
                 let bytes = 1024 + footprint(&model.params) + footprint(&model.tags) + model.metrics.len() * 320;
                 self.cache.put(&dir.attr, "", model.clone(), bytes);
                 Ok::<_, Error>(Some((model, dir)))

@@ -182,7 +182,7 @@ pub(super) async fn append(dir: &Dir, batch: &[Metric]) -> Result<Range<u64>> {
 pub(super) async fn scan(dir: &Dir, log: &File, part: Range<u64>, each: &mut (dyn FnMut(Metric) + Send)) -> Result<()> {
     let mut pending = Vec::new();
     for offset in part.clone().step_by(PIECE_BYTES as usize) {
-        let piece = log.read_at(offset, PIECE_BYTES.min(part.end - offset) as usize).await;
+        let piece = dir.read_at(log, offset, PIECE_BYTES.min(part.end - offset) as usize).await;
         pending.extend_from_slice(&piece.at(join(&dir.path, LOG))?);
 
         let complete = memchr::memrchr(b'\n', &pending).map_or(0, |at| at + 1);

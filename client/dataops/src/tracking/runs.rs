@@ -248,7 +248,7 @@ impl Tracking {
             }
 
             let loads = stream::iter(unknown).map(|(id, attr)| async move {
-                let dir = runs.listed(&id.to_string(), attr);
+                let dir = runs.listed(&id.to_string(), attr).unreported();
                 Ok::<_, Error>(visible(load(&dir, id).await)?.map(|run| (Arc::new(run), dir.attr)))
             });
             let mut loads = loads.buffer_unordered(CONCURRENCY);
@@ -316,15 +316,22 @@ impl Plan {
             let dir = &found.item.1;
             let opened = tokio::try_join!(dir.open_file(document), dir.open_file(LOG));
             let Some((Some((file, _)), _)) = visible(opened)? else { return Ok(None) };
-
-            // The item may have come from the cache that all users share.
-            file.report_read().await;
-            Ok::<_, Error>(Some(found))
+            Ok::<_, Error>(Some((found, file)))
         });
-        let readable = checks.buffered(CONCURRENCY).try_filter_map(|found| std::future::ready(Ok(found)));
+        let mut checks = checks.buffered(CONCURRENCY);
 
-        // One more than the page shows whether another follows.
-        let Page { items, next } = self.page(readable.take(self.limit.saturating_add(1)).try_collect().await?);
+        let mut readable = Vec::new();
+        while let Some(checked) = checks.try_next().await? {
+            let Some((found, file)) = checked else { continue };
+            readable.push(found);
+            // One more than the page shows whether another follows.
+            if readable.len() > self.limit {
+                break;
+            }
+            file.report_read().await;
+        }
+
+        let Page { items, next } = self.page(readable);
         Ok(Page { items: items.into_iter().map(|(item, _)| item).collect(), next })
     }
 }
