@@ -101,11 +101,17 @@ impl Request<'_> {
 
         let Target { epoch, ino, name } = &note.target;
         let scope = (epoch.map(|epoch| epoch.0), &self.origin);
-        let directory = fingerprint((scope, facts.parent.unwrap_or(*ino).0, facts.parent.is_some()));
+        // Without a policy, a version counts as one directory, or training on it would flood the trail.
+        let (dir, depth) = match facts.version {
+            Some(version) if note.policies.is_empty() => version,
+            _ => (facts.parent.unwrap_or(*ino), 1),
+        };
+        let directory = fingerprint((scope, dir.0, facts.parent.is_some()));
         let access = Access {
             stream: (self.user.id, self.volume, action, note.policies.clone()),
             path: fingerprint((scope, ino.0, name.as_ref().map(|name| name.as_bytes()), note.right == Right::Read)),
             directory: (is_detailed && action == action::READ).then_some(directory),
+            depth,
         };
 
         // A request may have been decided under earlier rules than the window's.

@@ -1,4 +1,5 @@
-//! Ages the audit trail's archive by monotonic time, on the leader of the system group.
+//! Ages the audit trail's archive by monotonic time, on the leader of the system group. While that node's disk is
+//! critically full, the archived accesses do not grow in number, because the rest of the disk is needed for deletions.
 
 use std::time::Duration;
 
@@ -8,23 +9,28 @@ use weft_core::refusal::Refusal;
 
 use super::leader::malformed;
 use super::report::Reporter;
+use crate::meta::Groups;
 
-pub(super) async fn run(reporter: &Reporter) {
+pub(super) async fn run(reporter: &Reporter, groups: &Groups) {
+    // The archived accesses at the last tick.
+    let mut accesses = None;
     loop {
         // Another leader may have counted a part of this time.
         let has_led = reporter.leads_the_cluster();
         tokio::time::sleep(Duration::from_secs(AuditArchive::TICK_S)).await;
-
-        if has_led
-            && reporter.leads_the_cluster()
-            && let Err(refusal) = tick(reporter).await
-        {
-            tracing::debug!(%refusal, "failed to purge the audit archive");
+        if !has_led || !reporter.leads_the_cluster() {
+            accesses = None;
+            continue;
         }
+
+        let limit = if groups.is_packed() { accesses } else { None };
+        let ticked = tick(reporter, limit).await;
+        accesses = ticked.inspect_err(|refusal| tracing::debug!(%refusal, "failed to purge the audit archive")).ok();
     }
 }
 
-async fn tick(reporter: &Reporter) -> Result<(), Refusal> {
+/// Returns the number of archived accesses.
+async fn tick(reporter: &Reporter, limit: Option<u64>) -> Result<u64, Refusal> {
     let mut archive = state(reporter).await?;
     let age_s = archive.age_s + AuditArchive::TICK_S;
 
@@ -33,9 +39,14 @@ async fn tick(reporter: &Reporter) -> Result<(), Refusal> {
     while (1..before).contains(&(archive.accesses + archive.changes)) {
         before = archive.accesses + archive.changes;
         reporter.change(Change::AgeAuditArchive { age_s }).await?;
+        if let Some(accesses) = limit
+            && archive.accesses > accesses
+        {
+            reporter.change(Change::TrimAuditArchive { accesses }).await?;
+        }
         archive = state(reporter).await?;
     }
-    Ok(())
+    Ok(archive.accesses)
 }
 
 async fn state(reporter: &Reporter) -> Result<AuditArchive, Refusal> {

@@ -75,7 +75,7 @@ pub(crate) async fn run(enforcer: Arc<Enforcer>, groups: Arc<Groups>, mut stop: 
         () = report => {}
         () = recall => {}
         () = Box::pin(super::below::reconcile(&enforcer, &groups)) => {}
-        () = Box::pin(super::archive::run(&enforcer.reporter)) => {}
+        () = Box::pin(super::archive::run(&enforcer.reporter, &groups)) => {}
         () = Box::pin(super::holds::follow_purges(&enforcer, &groups)) => {}
     }
 }

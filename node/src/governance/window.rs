@@ -25,6 +25,8 @@ pub(super) struct Access {
     pub(super) path: u64,
     /// For a read, that of its directory and its origin.
     pub(super) directory: Option<u64>,
+    /// How many levels the target is below that directory.
+    pub(super) depth: usize,
 }
 
 #[derive(Default)]
@@ -47,6 +49,8 @@ struct Seen {
 struct Tally {
     unlisted: u64,
     last_listed: Option<Event>,
+    /// Its [`Access::depth`].
+    depth: usize,
 }
 
 impl Window {
@@ -75,6 +79,7 @@ impl Window {
             && let Some(tally) = seen.tallies.get_mut(&access.directory)
         {
             tally.last_listed = Some(event.clone());
+            tally.depth = access.depth;
         }
     }
 
@@ -105,7 +110,8 @@ impl Tally {
         }
 
         // The root keeps its slash, since an empty path means the whole volume.
-        let path = event.path[..event.path.rfind('/')?.max(1)].to_string();
+        let (end, _) = event.path.rmatch_indices('/').take(self.depth).last()?;
+        let path = event.path[..end.max(1)].to_string();
         Some(Event { path, ..event.for_further(self.unlisted) })
     }
 }
@@ -123,7 +129,7 @@ mod tests {
     use super::*;
 
     fn is_listed(window: &mut Window, path: u64, directory: Option<u64>) -> bool {
-        let access = Access { stream: (PrincipalId(1), VolumeId(1), READ, String::new()), path, directory };
+        let access = Access { stream: (PrincipalId(1), VolumeId(1), READ, String::new()), path, directory, depth: 1 };
         let is_listed = window.admit(&access);
         if is_listed {
             let path = format!("/{}/{path}", directory.unwrap_or(0));

@@ -301,9 +301,11 @@ impl SiteCommand {
                 change: Change::RequestLift { .. } | Change::Lifted { .. } | Change::DecideLift { .. },
                 ..
             } => FeatureLevel::REFERENCES,
-            SiteCommand::Govern { change: Change::SetAuditArchive { .. } | Change::AgeAuditArchive { .. }, .. } => {
-                FeatureLevel::REFERENCES
-            }
+            SiteCommand::Govern {
+                change:
+                    Change::SetAuditArchive { .. } | Change::AgeAuditArchive { .. } | Change::TrimAuditArchive { .. },
+                ..
+            } => FeatureLevel::REFERENCES,
             SiteCommand::Govern { change: Change::HoldPin { .. } | Change::SetMirrorDependents { .. }, .. } => {
                 FeatureLevel::REFERENCES
             }

@@ -80,6 +80,7 @@ code_enum!(Change {
     163 => DecideLift { id, state },
     100 => SetAuditArchive { retention_s, max_records },
     101 => AgeAuditArchive { age_s },
+    102 => TrimAuditArchive { accesses },
 });
 code_enum!(GovernAsk {
     1 => Change(change),

@@ -101,6 +101,8 @@ pub enum Change {
     SetAuditArchive { retention_s: Option<u64>, max_records: Option<u64> },
     /// Advances the audit archive's age, and purges a batch of its events. Nodes only; needs feature level 12.
     AgeAuditArchive { age_s: u64 },
+    /// Drops a batch of the archived accesses beyond this many. Nodes only; needs feature level 12.
+    TrimAuditArchive { accesses: u64 },
 }
 
 impl Change {
@@ -108,7 +110,7 @@ impl Change {
     pub fn is_frequent(&self) -> bool {
         matches!(self, Change::Record(_) | Change::Catalog { .. } | Change::Published { .. } | Change::Depend { .. })
             || matches!(self, Change::HoldPin { .. } | Change::SetMirrorDependents { .. })
-            || matches!(self, Change::AgeAuditArchive { .. })
+            || matches!(self, Change::AgeAuditArchive { .. } | Change::TrimAuditArchive { .. })
     }
 }
 
@@ -191,6 +193,7 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
             events.iter().try_for_each(|event| audit::append(&mut cx, event.clone()))?;
         }
         Change::AgeAuditArchive { age_s } => audit::archive::age(cx.out, *age_s)?,
+        Change::TrimAuditArchive { accesses } => audit::archive::trim(cx.out, *accesses)?,
         Change::Allocate { volume, bytes } => cx.allocate(*volume, *bytes)?,
         Change::Catalog { id, entry } => catalog::set(&mut cx, *id, entry.as_ref())?,
         Change::Published { ledger, version } => releases::published(cx.out, *ledger, *version)?,

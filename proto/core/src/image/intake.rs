@@ -319,7 +319,10 @@ pub(crate) fn intercept(
 pub fn is_write(command: &Command) -> bool {
     match command {
         Command::Site(
-            SiteCommand::Govern { change: Change::Record(_), .. }
+            SiteCommand::Govern {
+                change: Change::Record(_) | Change::AgeAuditArchive { .. } | Change::TrimAuditArchive { .. },
+                ..
+            }
             | SiteCommand::Key(KeyCommand::NoteUse { .. })
             | SiteCommand::Trash(TrashCommand::Expire { .. })
             | SiteCommand::VolumeReady { .. }

@@ -28,7 +28,7 @@ pub(crate) async fn run(fs: &Fs, args: AuditArgs) -> Result<(), Failure> {
 
     let dropped = fs.client().audit_archive().await.doing(DOING)?.map_or(0, |archive| archive.dropped);
     if dropped > 0 {
-        let remedy = "`weft audit --archive --max-records N` gives it more room";
+        let remedy = "`weft audit --archive --max-records N` gives it more room, unless the disk is full";
         output::warning(&Failure::new(format!("the full archive has dropped {dropped} records early: {remedy}")));
     }
 

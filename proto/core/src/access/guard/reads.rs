@@ -23,6 +23,8 @@ pub struct ReadFacts {
     pub is_released: bool,
     /// It is a manifest, or in the history or the staging area of a ledger.
     pub is_bookkeeping: bool,
+    /// The directory of the version that it is in, and how many levels above it that is.
+    pub version: Option<(Ino, usize)>,
 }
 
 impl ReadFacts {
@@ -51,7 +53,8 @@ fn find(view: &dyn View, volume: VolumeId, target: &Target) -> Result<ReadFacts,
     };
 
     let is_bookkeeping = is_named(top, HISTORY)? || is_named(top, ".staging")? || top == 1 && is_named(0, MANIFEST)?;
-    Ok(ReadFacts { parent, is_released: !is_bookkeeping, is_bookkeeping })
+    let version = (top > 0 && !is_bookkeeping).then_some((chain[top].0, top));
+    Ok(ReadFacts { parent, is_released: !is_bookkeeping, is_bookkeeping, version })
 }
 
 impl Judge<'_> {

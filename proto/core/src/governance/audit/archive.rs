@@ -122,6 +122,16 @@ pub(in crate::governance) fn age(out: &mut Overlay<'_>, age_s: u64) -> Result<()
     Ok(())
 }
 
+/// Drops a batch of the oldest accesses, while there are more than `accesses`.
+pub(in crate::governance) fn trim(out: &mut Overlay<'_>, accesses: u64) -> Result<(), ViewError> {
+    let mut archive = AuditArchive::read(out)?;
+    let max_records = std::mem::replace(&mut archive.max_records, accesses);
+    archive.purge(out, false, MAX_PURGED)?;
+
+    out.put(keys::site_audit_archive(), codec::encode(&AuditArchive { max_records, ..archive }));
+    Ok(())
+}
+
 pub(in crate::governance) fn configure(
     cx: &mut Context<'_, '_>,
     retention_s: Option<u64>,

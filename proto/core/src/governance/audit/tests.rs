@@ -214,6 +214,10 @@ fn evicted_events_are_archived_for_their_time_or_counted_as_dropped() {
     (6..9).for_each(|position| add(&mut records, position, 1, Some(2)));
     assert_eq!(age(&mut records, 600), (2, 2));
     assert_eq!(age(&mut records, 660), (4, 0));
+
+    let trim = Change::TrimAuditArchive { accesses: 2 };
+    update(&mut records, |out| governance::apply(out, day(9000), PrincipalId(0), &trim).unwrap());
+    assert_eq!(age(&mut records, 660), (5, 1));
     assert_eq!(age(&mut records, 960), (7, 0), "the ring stays");
 }
 
