@@ -26,7 +26,7 @@ pub(super) struct Reporter {
     sending: tokio::sync::Mutex<()>,
     /// The dropped events that the trail does not mention yet.
     dropped: AtomicU64,
-    /// The last flush failed, and no batch has arrived since.
+    /// A flush has sent nothing, and no batch has arrived since.
     is_stalled: AtomicBool,
 }
 
@@ -89,6 +89,7 @@ impl Reporter {
 
     /// Sends the queued events. Those that cannot be sent in time stay queued, and may then be recorded twice.
     pub(super) async fn flush(&self) {
+        let mut has_sent = false;
         let send_all = async {
             let _alone = self.sending.lock().await;
             loop {
@@ -100,10 +101,12 @@ impl Reporter {
                 self.change(Change::Record(batch)).await?;
                 self.queue.lock().drain(..count);
                 self.is_stalled.store(false, Ordering::Relaxed);
+                has_sent = true;
             }
         };
-        if let failed @ (Err(_) | Ok(Err(_))) = tokio::time::timeout(SEND_TIMEOUT, send_all).await {
-            self.is_stalled.store(true, Ordering::Relaxed);
+        let sent = tokio::time::timeout(SEND_TIMEOUT, send_all).await;
+        if let failed @ (Err(_) | Ok(Err(_))) = sent {
+            self.is_stalled.store(!has_sent, Ordering::Relaxed);
             tracing::debug!(?failed, "failed to send audit events");
         }
     }
