@@ -37,15 +37,10 @@ impl InputPolicies {
         }
     }
 
-    /// Passes on those that are not strict as well.
-    pub fn pass_on_all(&mut self) {
-        self.strict.append(&mut self.other);
-    }
-
-    /// As [`InputPolicies::pass_on_all`], but for those that are `present` at the target.
+    /// Passes on those that are not strict as well, unless they are `present` at the target.
     pub(crate) fn pass_on_except(&mut self, present: &[String]) {
         self.other.retain(|policy, _| !present.contains(policy));
-        self.pass_on_all();
+        self.strict.append(&mut self.other);
     }
 
     pub(crate) fn passes_on(&self, policy: &str) -> bool {

@@ -12,7 +12,7 @@ use weft_client::inheritance::Governing;
 use weft_client::{Flags, Ino, Kind, Resolved, Volume};
 
 use super::inheritance::InputPolicies;
-use super::{governance, now_s, policies};
+use super::{governance, now_s, policies, strict};
 use crate::error::{At, Error, Result, optional, visible};
 use crate::path::{canonicalize, split};
 
@@ -68,13 +68,14 @@ impl Origins {
                 return Ok(());
             }
 
-            if top.found.flags().has(Flags::SEALED) && !may_have_attachments(fs, &top.volume, path).await? {
+            // Only a strict policy is worth a full walk, and inside a release nothing inherits by itself.
+            let is_full = !top.found.flags().has(Flags::SEALED) && !fs.client().strict_policies().await?.is_empty();
+            let attached = top.volume.attachments(fs.cred()).await.at(path)?.unwrap_or_default();
+            let attached: Vec<String> = attached.into_iter().map(|(path, _)| path).collect();
+            if !is_full && attached.is_empty() {
                 return Ok(());
             }
-
-            // Without a strict policy, publishing does not depend on other volumes, or on the size of an unguarded one.
-            let any_strict = !fs.client().strict_policies().await?.is_empty();
-            if !any_strict && top.volume.attachments(fs.cred()).await.at(path)?.is_none() {
+            if !is_full && top.found.ino != Ino::ROOT && !may_lead_to(&attached, &canonicalize(fs, path).await?) {
                 return Ok(());
             }
 
@@ -86,7 +87,7 @@ impl Origins {
                     break;
                 }
 
-                let below = visible(subdirectories(fs, &dir, any_strict).await)?.unwrap_or_default();
+                let below = visible(subdirectories(fs, &dir, is_full).await)?.unwrap_or_default();
                 let inodes = below.iter().map(|(_, each)| (each.volume.clone(), each.found.ino)).collect();
                 let mut answers = Vec::new();
                 for batch in batches(inodes, input) {
@@ -97,8 +98,9 @@ impl Origins {
                 for ((path, each), governing) in below.into_iter().zip(answers) {
                     let Some(governing) = governing.filter(|governing| admits(&known, governing)) else { continue };
                     self.policies.add(&governing, &path);
+                    let descends = has_subdirectories(&each) && (is_full || may_lead_to(&attached, &path));
                     // Junctions can form a cycle.
-                    if has_subdirectories(&each) && (each.found.ino != Ino::ROOT || entered.insert(each.volume.id())) {
+                    if descends && (each.found.ino != Ino::ROOT || entered.insert(each.volume.id())) {
                         left.push(path);
                     }
                     admitted.push((each.volume, each.found.ino));
@@ -119,9 +121,12 @@ impl Origins {
     }
 
     /// Also passes on the policies that are not strict, unless they govern `target` already.
+    /// Below feature level 12 nothing can inherit.
     pub(crate) async fn pass_on_to(&mut self, fs: &Fs, target: &str) -> Result<()> {
         let present = self.present_at(fs, target).await?;
-        self.policies.pass_on_except(&present);
+        if self.policies.warning(target, &present).is_some() && strict::is_supported(fs).await? {
+            self.policies.pass_on_except(&present);
+        }
         Ok(())
     }
 
@@ -164,12 +169,10 @@ fn has_subdirectories(dir: &Resolved) -> bool {
     dir.found.kind == Kind::Directory && dir.found.nlink != 2
 }
 
-/// Spares the walk of a release, inside which nothing inherits by itself.
-async fn may_have_attachments(fs: &Fs, volume: &Volume, dir: &str) -> Result<bool> {
-    let Some(all) = volume.attachments(fs.cred()).await.at(dir)? else { return Ok(false) };
-    let dir = canonicalize(fs, dir).await?;
-    let through = format!("/{}/", split(&dir).1);
-    Ok(all.iter().any(|(path, _)| path.contains(&through)))
+/// Whether a directory's name occurs on the way to one of these paths in its volume.
+fn may_lead_to(attached: &[String], dir: &str) -> bool {
+    let through = format!("/{}/", split(dir).1);
+    attached.iter().any(|path| path.contains(&through))
 }
 
 fn admits(known: &Governance, governing: &Governing) -> bool {

@@ -183,6 +183,10 @@ async fn cover_models(fs: &Fs, name: &str, run: &str, before: Result<BTreeSet<St
 
     let mut warnings = Vec::new();
     for model in models {
+        let present = super::inheritance::governing(fs, &model).await;
+        if present.is_ok_and(|present| present.attached.iter().any(|each| each == name)) {
+            continue;
+        }
         if let Err(error) = cover(fs, &model, vec![Inherited::new(name, run)]).await {
             warnings.push(format!("the logged model {model} is not covered ({error}): attach the policy there too"));
         }

@@ -153,5 +153,10 @@ pub(super) async fn check_not_inherited(fs: &Fs, name: &str) -> Result<()> {
 
 pub(super) async fn require_level(fs: &Fs) -> Result<()> {
     let why = "strict policies need feature level 12: upgrade all nodes, and run `weft cluster upgrade`";
-    fs.client().lift_requests().await?.map(drop).ok_or_else(|| Error::Invalid(why.into()))
+    if is_supported(fs).await? { Ok(()) } else { Err(Error::Invalid(why.into())) }
+}
+
+/// Whether the cluster's feature level lets directories inherit policies.
+pub(super) async fn is_supported(fs: &Fs) -> Result<bool> {
+    Ok(fs.client().lift_requests().await?.is_some())
 }

@@ -45,6 +45,9 @@ impl Tracking {
         note: &'a (dyn Fn(&mut Run) -> Result<()> + Sync),
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
+            if !self.fs.client().is_authenticated() {
+                return Ok(());
+            }
             let Some(dir) = visible(Dir::open(&self.fs, &self.run_path(id)).await)? else { return Ok(()) };
             match runs::update(&dir, id, note).await {
                 Err(error) if error.is_transient() => Err(error),

@@ -229,11 +229,16 @@ impl Tracking {
     /// A manifest copies the parameters and metrics of a run or logged model, so their policies must hold for it too.
     async fn keep_policies(&self, dir: &str, uri: &str, target: &str, origins: &mut Origins) -> Result<()> {
         origins.add_path(&self.fs, dir, uri).await?;
-        origins.pass_on_to(&self.fs, target).await?;
-
-        // Nodes of earlier releases pass nothing on.
         let attr = self.fs.metadata(dir).await?;
-        Box::pin(policies::check_copy(&self.fs, &[(attr.volume, attr.ino)], &origins.policies, target)).await
+        let inodes = [(attr.volume, attr.ino)];
+
+        // A policy that is not strict is inherited only where it would refuse the copy.
+        let checked = Box::pin(policies::check_copy(&self.fs, &inodes, &origins.policies, target)).await;
+        if !matches!(checked, Err(Error::Conflict(_))) {
+            return checked;
+        }
+        origins.pass_on_to(&self.fs, target).await?;
+        Box::pin(policies::check_copy(&self.fs, &inodes, &origins.policies, target)).await
     }
 
     /// The release that a dataset was read from, while that is there and readable. Otherwise its URI.
