@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::{StreamExt, TryStreamExt, stream};
 use weft_client::Resolved;
 
-use super::ledger::CONCURRENCY;
+use super::ledger::{CONCURRENCY, Ledger};
 use super::{Info, Input, Provenance, Releases, Source};
 use crate::error::{Error, Result, visible};
 use crate::governance::inputs::Origins;
@@ -80,4 +80,18 @@ impl Releases {
         };
         origins.add_inodes(fs, inodes, root.shown("").trim_start_matches("weft:")).await
     }
+}
+
+/// Notes a version in the runs that it names, so that it inherits from the inputs that they log later.
+pub(super) async fn note_in_runs(ledger: &Ledger, version: u64, provenance: &Provenance) -> Result<()> {
+    // A registration is noted by its model's name, and a copy inherits only from its origin.
+    if provenance.registration.is_some() || provenance.origin.is_some() {
+        return Ok(());
+    }
+
+    let tracking = Tracking::new(ledger.fs.clone(), Arc::default(), Arc::new(RevisionCache::new(0)));
+    for uri in &provenance.external_inputs {
+        tracking.note_consumer(uri, &join(&ledger.path, version)).await?;
+    }
+    Ok(())
 }

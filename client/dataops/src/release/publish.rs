@@ -254,6 +254,7 @@ impl Filled {
         upload.seal(staged.ino, top).await?;
         warnings.extend(register::register(staged, &info, &provenance.identities).await?);
 
+        Box::pin(super::origins::note_in_runs(ledger, version, &provenance)).await?;
         Box::pin(staged.origins.apply_new(&ledger.fs, &ledger.volume, staged.ino)).await?;
         let aliases = commit(staged, &info, revision, alias).await?;
         if is_skip_new && let Err(error) = ledger.record_skip(skip).await {

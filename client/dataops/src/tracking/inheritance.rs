@@ -18,7 +18,6 @@ use crate::error::{At, Error, Result, optional, visible};
 use crate::governance::inheritance::governing;
 use crate::governance::inputs::Origins;
 use crate::path::{self, join, split};
-use crate::release::{Ledger, State};
 
 impl Tracking {
     /// Lets a run inherit from inputs that it is about to record. Returns whether any has a strict policy.
@@ -28,7 +27,9 @@ impl Tracking {
             self.add_dataset(&mut origins, dataset).await?;
         }
         for model in models {
-            self.add_location(&mut origins, &format!("models:/{model}")).await?;
+            let uri = format!("models:/{model}");
+            self.note_consumer(&uri, &run.path).await?;
+            self.add_location(&mut origins, &uri).await?;
         }
 
         origins.policies.apply(&self.fs, &run.volume, run.attr.ino).await?;
@@ -81,39 +82,6 @@ impl Tracking {
             origins.pass_on_to(&self.fs, &path).await?;
             cover(&self.fs, &path, origins.policies.inherited()).await
         })
-    }
-
-    /// Passes a run's policies on to what has been derived from it so far.
-    pub(super) async fn cover_derived(&self, run: &Run) -> Result<()> {
-        for model in models_of(run) {
-            self.cover_model(run.id, model).await?;
-        }
-
-        // Each version with the directory that it is derived from, so that a lift holds downstream.
-        let mut left = Vec::new();
-        for name in &run.registered_models {
-            let Some(model) = optional(self.registered_model(name).await)? else { continue };
-            for version in model.versions {
-                if version.registration.run_id == run.id.to_string() && version.details.provenance.origin.is_none() {
-                    left.push((self.run_path(run.id), version.details.release.path.clone(), version.number()));
-                }
-            }
-        }
-
-        let mut seen = BTreeSet::new();
-        while let Some((from, path, version)) = left.pop() {
-            let dir = join(&path, version);
-            self.cover_from(&from, &dir).await?;
-
-            let dependents = Ledger::open(&self.fs, &path).await?.dependents(version).await?;
-            for each in dependents {
-                let next = (dir.clone(), each.path, each.version);
-                if each.state == State::Published && seen.insert(next.clone()) {
-                    left.push(next);
-                }
-            }
-        }
-        Ok(())
     }
 
     /// Passes on the strict policies of one directory to another.
@@ -197,7 +165,7 @@ pub(crate) fn cover<'a>(fs: &'a Fs, path: &'a str, mut policies: Vec<Inherited>)
     })
 }
 
-fn models_of(run: &Run) -> Vec<ModelId> {
+pub(super) fn models_of(run: &Run) -> Vec<ModelId> {
     let ids: BTreeSet<&String> = run.model_outputs.iter().map(|(id, _)| id).chain(&run.logged_models).collect();
     ids.into_iter().filter_map(|id| id.parse().ok()).collect()
 }

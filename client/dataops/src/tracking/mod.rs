@@ -9,6 +9,7 @@ mod datasets;
 mod experiment;
 pub mod filter;
 pub(crate) mod inheritance;
+mod late_inputs;
 mod locations;
 mod logged_model;
 mod metrics;

@@ -249,7 +249,7 @@ impl Tracking {
         Ok(if is_there { format!("weft:{}/{}", id.path, id.version) } else { dataset.uri() })
     }
 
-    async fn readable_model(&self, id: &str) -> Result<Option<LoggedModel>> {
+    pub(super) async fn readable_model(&self, id: &str) -> Result<Option<LoggedModel>> {
         let Ok(id) = id.parse() else { return Ok(None) };
         visible(self.logged_model(id).await)
     }
