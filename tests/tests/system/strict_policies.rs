@@ -48,3 +48,17 @@ fn a_denied_governor_covers_what_exists_and_an_approver_lifts_it() {
     maria.run("weft policy delete risk --force; weft policy lift risk /r@1 --reason over");
     olga.run("weft cat /r/1/f");
 }
+
+#[test]
+fn covering_follows_a_directory_that_contains_a_result() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        "weft volume create v; weft mkdir /v/all; echo x >f; weft dataset publish f /v/loans
+        weft policy create risk --read u:admin --write u:admin; weft policy attach risk /v/loans
+        weft model publish f /v/all/m --input /v/loans@1; weft report publish f /r --input /v/all",
+    );
+
+    let said = admin.run("weft policy set risk --strict");
+    assert!(said.contains("/r@1 now inherits the policy from /v/all/m@1"), "{said}");
+}

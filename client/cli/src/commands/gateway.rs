@@ -80,6 +80,7 @@ impl Gateway {
 
         let mut platform = Platform::default();
         platform.roots = args.roots.roots()?;
+        platform.roots.buckets.clone_from(&args.buckets);
         platform.api_port = port(&api);
         platform.s3_port = port(&s3);
         platform.endpoints.api.clone_from(&args.api_url);

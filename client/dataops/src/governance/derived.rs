@@ -15,7 +15,7 @@ use super::strict::{Coverage, Covered};
 use super::{origins, policies};
 use crate::error::{Error, Result};
 use crate::locate::{Outage, Route, find_paths};
-use crate::path::{join, split};
+use crate::path::{components, join, split};
 use crate::release::whereabouts::KeptFiles;
 use crate::release::{Input, Provenance, ReleaseId};
 use crate::tracking::Dataset;
@@ -50,6 +50,10 @@ enum Source {
     Node(usize),
     /// A path under the policy.
     Governed(String),
+    /// A directory, with the products that are below it now.
+    Tree(String),
+    /// A version that no volume or snapshot has, so that its own inputs are unknown.
+    Missing(String),
     /// With the cause.
     Unknown(String),
 }
@@ -184,6 +188,7 @@ impl Graph<'_> {
             let copies = self.versions(id, provenance);
             if copies.is_empty() {
                 found.extend(self.of_path(&id.path, false).await);
+                found.push(Source::Missing(id.to_string()));
             }
             found.extend(copies.into_iter().map(Source::Node));
         }
@@ -230,6 +235,7 @@ impl Graph<'_> {
         }
 
         let mut found = self.of_path(path, false).await;
+        found.push(Source::Tree(path.trim_end_matches('/').into()));
         let kept = files.find(self.fs, "/").await;
         match kept {
             Ok(Some(kept)) => found.extend(self.of_path(&kept, false).await),
@@ -241,9 +247,15 @@ impl Graph<'_> {
 
     async fn of_dataset(&self, dataset: &Dataset) -> Vec<Source> {
         let mut found = Vec::new();
-        for (nth, path) in dataset.possible_paths().iter().enumerate() {
-            // All but the first assume a mount point.
-            found.extend(self.of_path(path, nth > 0).await);
+        for each in dataset.possible_paths() {
+            found.extend(self.of_path(&each.path, each.is_guess).await);
+
+            let fixed = components(&each.path).take_while(|part| !part.contains(['*', '?', '[', '{']));
+            let dir = fixed.fold(String::new(), |dir, part| join(&dir, part));
+            if !dir.is_empty() {
+                let is_governed = self.attached.iter().any(|top| is_within(top, &dir));
+                found.push(if is_governed { Source::Governed(dir) } else { Source::Tree(dir) });
+            }
         }
         found
     }
@@ -305,6 +317,7 @@ impl Graph<'_> {
         let is_governed: Vec<bool> =
             self.nodes.iter().map(|node| self.governs(&node.path, &node.product.governing)).collect();
         let mut users = vec![Vec::new(); self.nodes.len()];
+        let mut trees: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         let mut queue = VecDeque::new();
         for (at, own) in sources.iter().enumerate() {
             for source in own {
@@ -312,8 +325,14 @@ impl Graph<'_> {
                     Source::Node(input) if is_governed[*input] => queue.push_back((at, self.nodes[*input].name())),
                     Source::Node(input) => users[*input].push(at),
                     Source::Governed(path) => queue.push_back((at, path.clone())),
-                    Source::Unknown(_) => {}
+                    Source::Tree(dir) => trees.entry(dir.as_str()).or_default().push(at),
+                    Source::Missing(_) | Source::Unknown(_) => {}
                 }
+            }
+        }
+        for (node, is_governed) in self.nodes.iter().zip(&is_governed) {
+            if *is_governed {
+                queue.extend(node.take_users_above(&mut trees));
             }
         }
 
@@ -325,6 +344,7 @@ impl Graph<'_> {
             }
             let node = &self.nodes[at];
             queue.extend(users[at].iter().map(|user| (*user, node.name())));
+            queue.extend(node.take_users_above(&mut trees));
             let volume = node.volume.clone();
             found.covered.push(Covered { path: node.name(), input, volume, dir: node.product.dir });
         }
@@ -336,12 +356,26 @@ impl Graph<'_> {
             if let Some(Source::Unknown(why)) = sources[at].iter().find(|each| matches!(each, Source::Unknown(_))) {
                 found.problems.push(format!("{} was not examined: {why}", node.name()));
             }
+            if let Some(Source::Missing(id)) = sources[at].iter().find(|each| matches!(each, Source::Missing(_))) {
+                found.warnings.push(format!(
+                    "{} stays open: its input {id} is deleted or at another site. If that was derived from governed \
+                     data, attach the policy to {}",
+                    node.name(),
+                    node.path
+                ));
+            }
         }
         found
     }
 }
 
 impl Node {
+    /// Takes the products that have a directory above this one as an input, each with this one's name.
+    fn take_users_above(&self, trees: &mut BTreeMap<&str, Vec<usize>>) -> Vec<(usize, String)> {
+        let above = self.path.match_indices('/').map(|(end, _)| &self.path[..end]);
+        above.filter_map(|dir| trees.remove(dir)).flatten().map(|user| (user, self.name())).collect()
+    }
+
     fn name(&self) -> String {
         let (ledger, version) = split(&self.path);
         let is_version = !self.document.digest.is_empty() && version.parse::<u64>().is_ok();

@@ -26,6 +26,8 @@ pub struct Coverage {
     pub volumes: Vec<String>,
     /// Everything that could not be examined or restricted, each with the cause.
     pub problems: Vec<String>,
+    /// The results whose lineage ends at a missing version. Repeating the search cannot mend that.
+    pub warnings: Vec<String>,
 }
 
 /// A release, run or logged model that is derived from governed data.
@@ -104,6 +106,7 @@ pub fn cover<'a>(fs: &'a Fs, name: &'a str) -> BoxFuture<'a, Result<Coverage>> {
             found.covered.retain(|each| tried.insert((each.volume.id, each.dir)));
             if found.covered.is_empty() {
                 done.problems.extend(found.problems);
+                done.warnings = found.warnings;
                 return Ok(done);
             }
 
@@ -134,7 +137,8 @@ pub(super) async fn after_attaching(fs: &Fs, name: &str) -> Result<Vec<String>> 
 
     let done = cover(fs, name).await?;
     done.check().map_err(|error| Error::Conflict(format!("policy {name} is attached, but {error}")))?;
-    Ok(done.covered.iter().map(|each| format!("{} now inherits it from {}", each.path, each.input)).collect())
+    let covered = done.covered.iter().map(|each| format!("{} now inherits it from {}", each.path, each.input));
+    Ok(covered.chain(done.warnings).collect())
 }
 
 /// Fails if a directory inherits the policy.

@@ -68,15 +68,6 @@ impl Dataset {
         }
     }
 
-    /// The paths in the cluster that it may stand for under the default roots, most likely first.
-    pub(crate) fn possible_paths(&self) -> Vec<String> {
-        let mut paths = candidates(&self.location().unwrap_or_default(), &Roots::default());
-        if self.name.starts_with('/') {
-            paths.push(self.name.clone());
-        }
-        paths
-    }
-
     pub(super) fn field(&self, name: &str) -> Option<&str> {
         match name {
             "name" => Some(&self.name),

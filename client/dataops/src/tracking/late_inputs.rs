@@ -43,7 +43,7 @@ impl Tracking {
     /// Restricts all results that this user can, and then fails if any is left.
     pub(super) async fn cover_derived(&self, run: &Run) -> Result<()> {
         let mut left = Edges::new();
-        let mut errors = Vec::new();
+        let mut errors: Vec<Error> = Vec::new();
         errors.extend(Box::pin(self.add_results_of_run(run, &mut left)).await.err());
 
         let mut seen = BTreeSet::new();

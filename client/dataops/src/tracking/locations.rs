@@ -4,11 +4,20 @@ use futures::future::BoxFuture;
 use weft_client::Flags;
 
 use super::datasets::candidates;
-use super::{Dataset, ModelId, RunId, Tracking};
+use super::{Dataset, ModelId, Roots, RunId, Tracking};
 use crate::error::{Error, Result, visible};
 use crate::governance::inputs::Origins;
 use crate::path::{components, join};
 use crate::release::{Ledger, Ref};
+
+const ARTIFACTS_ROUTE: &str = "/api/2.0/mlflow-artifacts/artifacts/";
+
+/// A path in the cluster that a location may stand for.
+pub(crate) struct Candidate {
+    pub(crate) path: String,
+    /// It assumes a mount point or a gateway's host, so it counts only if it exists.
+    pub(crate) is_guess: bool,
+}
 
 /// How far a path leads.
 enum Reached {
@@ -42,18 +51,16 @@ impl Tracking {
             if let Some(("runs" | "models" | "mlflow-artifacts", rest)) = location.split_once(':') {
                 return self.add_artifact(origins, location, rest).await;
             }
-
-            let mut paths = candidates(location, &self.roots);
-            let decoded = urlencoding::decode(location).unwrap_or(location.into());
-            if decoded != location {
-                paths.extend(candidates(&decoded, &self.roots));
+            if let Some((_, rest)) = url_path(location).and_then(|path| path.split_once(ARTIFACTS_ROUTE)) {
+                return self.add_artifact(origins, &format!("mlflow-artifacts:/{rest}"), rest).await;
             }
 
-            for (nth, path) in paths.into_iter().enumerate() {
+            for Candidate { path, is_guess } in possible_paths(location, &self.roots) {
                 match self.reach(&path).await? {
                     Reached::Whole(path) if !path.is_empty() => return origins.add_tree(&self.fs, &path, &path).await,
-                    // The later candidates are guesses at a mount point.
-                    Reached::Part(dir) if nth == 0 && !dir.is_empty() => origins.add_path(&self.fs, &dir, &dir).await?,
+                    Reached::Part(dir) if !is_guess && !dir.is_empty() => {
+                        origins.add_path(&self.fs, &dir, &dir).await?
+                    }
                     _ => {}
                 }
             }
@@ -106,5 +113,69 @@ impl Tracking {
             return Ok(Reached::Part(if exists { ledger } else { dir }));
         }
         Ok(Reached::Whole(dir))
+    }
+}
+
+impl Dataset {
+    /// The paths in the cluster that it may stand for under the default roots.
+    pub(crate) fn possible_paths(&self) -> Vec<Candidate> {
+        let mut paths = possible_paths(&self.location().unwrap_or_default(), &Roots::default());
+        if self.name.starts_with('/') {
+            paths.extend(possible_paths(&self.name, &Roots::default()));
+        }
+        paths
+    }
+}
+
+/// Most likely first.
+fn possible_paths(location: &str, roots: &Roots) -> Vec<Candidate> {
+    let mut paths = paths_of(location, roots);
+    let decoded = urlencoding::decode(location).unwrap_or(location.into());
+    if decoded != location {
+        paths.extend(paths_of(&decoded, roots));
+    }
+
+    let is_url = url_path(location).is_some();
+    paths.into_iter().enumerate().map(|(nth, path)| Candidate { path, is_guess: is_url || nth > 0 }).collect()
+}
+
+fn paths_of(location: &str, roots: &Roots) -> Vec<String> {
+    if let Some(path) = url_path(location) {
+        return match path.strip_prefix("hub/").and_then(|rest| rest.split_once("/resolve/")) {
+            Some((repository, rest)) => candidates(&format!("hf://{repository}@{rest}"), roots),
+            None => vec![join(&roots.buckets, path)],
+        };
+    }
+
+    match location.split_once(":/") {
+        Some(("s3" | "s3a", key)) => candidates(&join(&roots.buckets, key.trim_start_matches('/')), roots),
+        Some(("models", version)) if version.contains(['/', '@']) => vec![join(&roots.models, version)],
+        Some(("runs" | "models" | "mlflow-artifacts", _)) => Vec::new(),
+        _ => candidates(location, roots),
+    }
+}
+
+/// The path of an HTTP URL, without the first slash.
+fn url_path(location: &str) -> Option<&str> {
+    let rest = location.strip_prefix("https://").or_else(|| location.strip_prefix("http://"))?;
+    Some(rest.split(['?', '#']).next()?.split_once('/')?.1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_urls_of_a_gateway_lead_to_paths() {
+        let roots = Roots { buckets: "/lake".into(), ..Roots::default() };
+        for (location, path, is_guess) in [
+            ("s3://risk/a.csv", "/lake/risk/a.csv", false),
+            ("https://gateway:9000/risk/a.csv?signature=1", "/lake/risk/a.csv", true),
+            ("https://gateway/hub/datasets/team/d/resolve/main/a.csv", "/datasets/team/d@latest", true),
+            ("models:/knn/2", "/models/knn/2", false),
+        ] {
+            let first = possible_paths(location, &roots).remove(0);
+            assert_eq!((first.path.as_str(), first.is_guess), (path, is_guess));
+        }
     }
 }

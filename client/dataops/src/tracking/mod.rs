@@ -61,6 +61,8 @@ pub struct Roots {
     pub models: String,
     /// `/datasets` by default.
     pub datasets: String,
+    /// The directory of the S3 buckets that inputs may name. `/` by default.
+    pub buckets: String,
 }
 
 impl Roots {
@@ -70,13 +72,19 @@ impl Roots {
             experiments: path::normalize(experiments)?,
             models: path::normalize(models)?,
             datasets: path::normalize(datasets)?,
+            buckets: "/".into(),
         })
     }
 }
 
 impl Default for Roots {
     fn default() -> Roots {
-        Roots { experiments: "/experiments".into(), models: "/models".into(), datasets: "/datasets".into() }
+        Roots {
+            experiments: "/experiments".into(),
+            models: "/models".into(),
+            datasets: "/datasets".into(),
+            buckets: "/".into(),
+        }
     }
 }
 

@@ -136,6 +136,9 @@ impl<T: Serialize> WithCoverage<T> {
             text += &format!("\nthe volume at {} {verb} the policy", safe(path));
         }
         show(json, self, |_| text)?;
+        if let Some(coverage) = &self.coverage {
+            warn(&coverage.warnings);
+        }
         self.coverage.as_ref().map_or(Ok(()), Coverage::check).doing(COVERING)
     }
 }
