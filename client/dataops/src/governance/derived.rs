@@ -247,11 +247,16 @@ impl Graph<'_> {
 
     async fn of_dataset(&self, dataset: &Dataset) -> Vec<Source> {
         let mut found = Vec::new();
+        let mut exists = false;
         for each in dataset.possible_paths() {
+            // As when the input was logged, guessing ends at the first path that exists.
+            if exists && each.is_guess {
+                continue;
+            }
             found.extend(self.of_path(&each.path, each.is_guess).await);
 
-            let fixed = components(&each.path).take_while(|part| !part.contains(['*', '?', '[', '{']));
-            let dir = fixed.fold(String::new(), |dir, part| join(&dir, part));
+            let dir = before_glob(&each.path);
+            exists = !dir.is_empty() && self.fs.try_exists(&dir).await.unwrap_or(false);
             if !dir.is_empty() {
                 let is_governed = self.attached.iter().any(|top| is_within(top, &dir));
                 found.push(if is_governed { Source::Governed(dir) } else { Source::Tree(dir) });
@@ -381,6 +386,12 @@ impl Node {
         let is_version = !self.document.digest.is_empty() && version.parse::<u64>().is_ok();
         if is_version { format!("{ledger}@{version}") } else { self.path.clone() }
     }
+}
+
+/// Empty for the root.
+fn before_glob(path: &str) -> String {
+    let fixed = components(path).take_while(|part| !part.contains(['*', '?', '[', '{']));
+    fixed.fold(String::new(), |dir, part| join(&dir, part))
 }
 
 fn is_within(path: &str, top: &str) -> bool {
