@@ -2,6 +2,8 @@
 
 pub use weft_core::access::guard::{SourceCopies, VersionTrace};
 use weft_core::entry::Cred;
+use weft_core::governance::erasures::Erasure;
+use weft_core::governance::hints::Birth;
 use weft_core::governance::{GovernAnswer, VolumeAsk};
 use weft_core::ids::Ino;
 
@@ -13,7 +15,7 @@ impl Volume {
     /// The erased versions that a directory of releases still has, as in a snapshot or after a rollback. Look into the
     /// directory first: this asks only once a reply has shown that the space is guarded or has erasures.
     pub async fn erased_versions(&self, cred: &Cred, dir: Ino) -> Result<Vec<u64>> {
-        if !self.client.shared.servers.is_guarded(self.info.space) {
+        if !self.may_have_erasures() {
             return Ok(Vec::new());
         }
 
@@ -24,6 +26,29 @@ impl Volume {
             Err(error) if is_too_new(&error) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
+    }
+
+    /// Whether a reply has shown that the space is guarded or has erasures.
+    pub fn may_have_erasures(&self) -> bool {
+        self.client.shared.servers.is_guarded(self.info.space)
+    }
+
+    /// Whether the version with this directory is erased in the volume's space. The directory may be gone.
+    pub async fn is_erased(&self, cred: &Cred, tree: Birth) -> Result<bool> {
+        match self.ask(cred, VolumeAsk::IsErased(tree)).await {
+            Ok(GovernAnswer::IsErased(is_erased)) => Ok(is_erased),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The first step of [`Volume::erase_version`]: makes the version unreadable for good, and removes nothing.
+    ///
+    /// # Errors
+    /// As that; also below feature level 12.
+    pub async fn withhold_version(&self, cred: &Cred, dir: Ino, erasure: &Erasure, reason: &str) -> Result<()> {
+        self.ask(cred, VolumeAsk::Withhold { dir, erasure: erasure.clone(), reason: reason.into() }).await.map(drop)
     }
 
     /// Finds a version, also one that only snapshots or clones have. `None` below feature level 12.
@@ -52,11 +77,14 @@ impl Volume {
         version: &VersionTrace,
         reason: Option<&str>,
     ) -> Result<SourceCopies> {
-        let reason = reason.map(String::from);
-        let version = Box::new(version.clone());
-        match self.ask(cred, VolumeAsk::EraseSource { dir, path: path.into(), version, reason }).await? {
-            GovernAnswer::SourceCopies(copies) => Ok(copies),
-            _ => Err(unexpected()),
+        loop {
+            let reason = reason.map(String::from);
+            let version = Box::new(version.clone());
+            match self.ask(cred, VolumeAsk::EraseSource { dir, path: path.into(), version, reason }).await? {
+                GovernAnswer::SourceCopies(copies) => return Ok(copies),
+                GovernAnswer::Erasing { more: true } => {}
+                _ => return Err(unexpected()),
+            }
         }
     }
 }

@@ -26,6 +26,7 @@ use weft_proto::pb;
 use weft_proto::trust::Who;
 
 use super::accesses::{classify_held, classify_op};
+use super::contents::Hashes;
 use super::report::Reporter;
 use super::{Resource, Turn};
 use crate::env::Clock;
@@ -53,6 +54,7 @@ pub(crate) struct Enforcer {
     pub(super) reporter: Reporter,
     pub(super) storage: Arc<Storage>,
     pub(super) copier: Copier,
+    pub(super) hashes: Hashes,
     bindings: BindingCache,
     /// Stands for every caller of a plaintext cluster.
     anonymous: Principal,
@@ -94,6 +96,7 @@ impl Enforcer {
             reporter: Reporter::new(site),
             storage: copier.storage.clone(),
             copier,
+            hashes: Hashes::default(),
             bindings: BindingCache::default(),
             anonymous,
         })

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
-use weft_core::access::guard::{self, SourceCopies, Target, VersionTrace};
+use weft_core::access::guard::{self, Target, VersionTrace};
 use weft_core::entry::{Command, Cred};
 use weft_core::governance::audit::MAX_TEXT;
 use weft_core::governance::erasures::Erasure;
-use weft_core::governance::{Change, governs};
+use weft_core::governance::{Change, GovernAnswer, governs};
 use weft_core::ids::{ClientId, Ino, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::machine;
@@ -32,8 +32,10 @@ use crate::meta::Group;
 /// How long one request removes files.
 const ROUND: Duration = Duration::from_millis(500);
 const RECALL_TIMEOUT: Duration = Duration::from_secs(10);
+const MANIFEST_TIMEOUT: Duration = Duration::from_secs(2);
 const PAGE_ENTRIES: u32 = 256;
 const CONCURRENCY: usize = 32;
+const ERASED: &str = "release-erased";
 
 impl Request<'_> {
     /// Returns whether files are left.
@@ -42,47 +44,17 @@ impl Request<'_> {
         group: &Arc<Group>,
         cred: &Cred,
         dir: Ino,
-        mut erasure: Erasure,
+        erasure: Erasure,
         reason: String,
     ) -> Result<bool, Refusal> {
-        self.check_erases()?;
-        check_reason(&reason)?;
-        self.changeable_ledger(group, cred, dir).await?;
+        let version = Name::parse(erasure.version.to_string())?;
+        let is_present = Box::pin(self.withhold(group, cred, dir, erasure, reason, ERASED)).await?;
 
         let root = AsRoot { group, volume: self.volume };
-        let version = Name::parse(erasure.version.to_string())?;
         let trash = Name::parse(format!("trash-erased-{version}"))?;
         let staging = root.child(dir, &Name::parse(".staging")?).await?.ok_or(Refusal::NoEntry)?;
-
-        let mut trace = VersionTrace::default();
-        if group.level()? >= FeatureLevel::REFERENCES {
-            let number = erasure.version;
-            trace = match group.read(|view| guard::trace_version(view, self.volume, dir, number, None)).await? {
-                Err(Refusal::NoEntry) => trace,
-                found => found?,
-            };
-        }
-        let is_present = root.child(dir, &version).await?.is_some();
-
-        erasure.tenant = self.tenant();
-        erasure.time = self.enforcer.clock.now().secs;
-        erasure.user = if self.user.name.is_empty() { format!("uid {}", cred.uid) } else { self.user.name.clone() };
-        let user = erasure.user.clone();
-        if is_present || trace.tree.is_some() && !trace.is_erased {
-            // The records come first, because a repeated request may find nothing left to do.
-            self.enforcer.reporter.change(Change::Erased(erasure)).await?;
-            let target = Target { epoch: None, ino: dir, name: Some(version.clone()) };
-            if let Some(mut event) = self.event(group, &target, "release-erased", reason) {
-                event.user.clone_from(&user);
-                self.record(event).await;
-            }
-        }
-        if let Some(tree) = trace.tree {
-            Box::pin(restrict(group, self.volume, vec![(tree, Restriction::erased())])).await?;
-        }
-
         if is_present {
-            let note = format!("erase by {user}");
+            let note = format!("erase by {}", self.eraser(cred));
             let source = Source::Entry { parent: dir, name: version.clone() };
             let to_trash = Switch { parent: staging, name: trash.clone(), expect: Expect::Any, source, note };
             root.retire(dir, &version, to_trash).await?;
@@ -91,10 +63,69 @@ impl Request<'_> {
         root.remove_tree(staging, trash, Instant::now() + ROUND).await
     }
 
+    /// Records the erasure, and restricts the version. Returns whether its ledger still has it; if so, `action` is
+    /// audited. Otherwise this completes the erasure.
+    pub(super) async fn withhold(
+        &self,
+        group: &Arc<Group>,
+        cred: &Cred,
+        dir: Ino,
+        mut erasure: Erasure,
+        reason: String,
+        action: &'static str,
+    ) -> Result<bool, Refusal> {
+        self.check_erases()?;
+        check_reason(&reason)?;
+        self.changeable_ledger(group, cred, dir).await?;
+
+        let root = AsRoot { group, volume: self.volume };
+        let version = Name::parse(erasure.version.to_string())?;
+        let mut trace = VersionTrace::default();
+        if group.level()? >= FeatureLevel::REFERENCES {
+            let number = erasure.version;
+            trace = match group.read(|view| guard::trace_version(view, self.volume, dir, number)).await? {
+                Err(Refusal::NoEntry) => trace,
+                found => found?.0,
+            };
+        }
+        let is_present = root.child(dir, &version).await?.is_some();
+
+        erasure.tenant = self.tenant();
+        erasure.time = self.enforcer.clock.now().secs;
+        erasure.user = self.eraser(cred);
+        if is_present || trace.tree.is_some() && !trace.is_erased {
+            // The records come first, because a repeated request may find nothing left to do.
+            self.enforcer.reporter.change(Change::Erased(erasure)).await?;
+            let target = Target { epoch: None, ino: dir, name: Some(version.clone()) };
+            let action = if is_present { action } else { ERASED };
+            if let Some(mut event) = self.event(group, &target, action, reason) {
+                event.user = self.eraser(cred);
+                self.record(event).await;
+            }
+        }
+        if let Some(tree) = trace.tree {
+            Box::pin(restrict(group, self.volume, vec![(tree, Restriction::erased())])).await?;
+        }
+        Ok(is_present)
+    }
+
+    fn eraser(&self, cred: &Cred) -> String {
+        if self.user.name.is_empty() { format!("uid {}", cred.uid) } else { self.user.name.clone() }
+    }
+
     pub(super) async fn trace_version(&self, group: &Group, dir: Ino, version: u64) -> Result<VersionTrace, Refusal> {
         self.check_erases()?;
         group.level()?.require(FeatureLevel::REFERENCES)?;
-        group.read(|view| guard::trace_version(view, self.volume, dir, version, Some(registered))).await?
+        let (mut trace, manifest) = group.read(|view| guard::trace_version(view, self.volume, dir, version)).await??;
+
+        // An unreadable manifest must not prevent the erasure. The client warns of a trace without files.
+        if let Some(manifest) = manifest {
+            let read = tokio::time::timeout(MANIFEST_TIMEOUT, self.enforcer.read_manifest(&manifest, &mut trace)).await;
+            if !matches!(read, Ok(Ok(()))) {
+                tracing::warn!(?read, version, "the manifest of a version to erase cannot be read");
+            }
+        }
+        Ok(trace)
     }
 
     /// Without a reason, only finds the files.
@@ -105,16 +136,24 @@ impl Request<'_> {
         path: &str,
         version: &VersionTrace,
         reason: Option<String>,
-    ) -> Result<SourceCopies, Refusal> {
+    ) -> Result<GovernAnswer, Refusal> {
         self.check_erases()?;
         group.level()?.require(FeatureLevel::REFERENCES)?;
         if version.files.is_none() || !path.split('/').any(|name| name == "artifacts") {
-            let why = "they are no artifacts, or the version's files are too many to compare".into();
+            let why = "they are no artifacts, or the version's manifest is unreadable or too long".into();
             return Err(Refusal::Invalid { why });
         }
 
-        let found = group.read(|view| guard::find_source(view, self.volume, dir, path, version)).await??;
-        let Some(reason) = reason else { return Ok(found.copies) };
+        let hashes = &self.enforcer.hashes;
+        let found =
+            group.read(|view| guard::find_source(view, self.volume, dir, path, version, &hashes.done.lock())).await??;
+        if !found.unhashed.is_empty() {
+            self.enforcer.hash_files(&found.unhashed, Instant::now() + ROUND).await?;
+            return Ok(GovernAnswer::Erasing { more: true });
+        }
+        hashes.trim();
+
+        let Some(reason) = reason else { return Ok(GovernAnswer::SourceCopies(found.copies)) };
         check_reason(&reason)?;
 
         let list: Vec<_> = found.files.iter().map(|file| (*file, Restriction::erased())).collect();
@@ -135,7 +174,7 @@ impl Request<'_> {
                 root.apply(Op::Unlink { parent, name }).await?;
             }
         }
-        Ok(found.copies)
+        Ok(GovernAnswer::SourceCopies(found.copies))
     }
 
     fn check_erases(&self) -> Result<(), Refusal> {
@@ -152,14 +191,6 @@ fn check_reason(reason: &str) -> Result<(), Refusal> {
         return Err(Refusal::Invalid { why: format!("an erasure needs a reason of at most {MAX_TEXT} bytes") });
     }
     Ok(())
-}
-
-/// The URIs of the files and of the logged model that a manifest was registered from.
-fn registered(manifest: &str) -> Vec<String> {
-    let manifest: serde_json::Value = serde_json::from_str(manifest).unwrap_or_default();
-    let registration = &manifest["registration"];
-    let model = registration["model_id"].as_str().map(|id| format!("models:/{id}"));
-    registration["source"].as_str().map(String::from).into_iter().chain(model).collect()
 }
 
 /// Removes the files also if the client is killed. After a change of leader, only another request does.

@@ -180,7 +180,19 @@ impl Request<'_> {
                 Box::pin(self.trace_version(group, dir, version)).await.map(GovernAnswer::VersionTrace)
             }
             VolumeAsk::EraseSource { dir, path, version, reason } => {
-                Box::pin(self.erase_source(group, dir, &path, &version, reason)).await.map(GovernAnswer::SourceCopies)
+                Box::pin(self.erase_source(group, dir, &path, &version, reason)).await
+            }
+            VolumeAsk::Withhold { dir, erasure, reason } => {
+                group.level()?.require(FeatureLevel::REFERENCES)?;
+                Box::pin(self.withhold(group, cred, dir, erasure, reason, "release-withheld")).await?;
+                Ok(GovernAnswer::Done)
+            }
+            VolumeAsk::IsErased(tree) => {
+                let find = |view: &dyn View| match guard::ErasureFilter::of(view, self.volume)? {
+                    Some(erased) => erased.has(tree),
+                    None => Ok(false),
+                };
+                group.read(find).await.map(GovernAnswer::IsErased)
             }
             VolumeAsk::Erase { dir, erasure, reason } => {
                 let more = Box::pin(self.erase(group, cred, dir, erasure, reason)).await?;

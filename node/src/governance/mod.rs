@@ -8,6 +8,7 @@ mod attach;
 mod below;
 mod catalog;
 mod confine;
+mod contents;
 mod dependents;
 mod enforce;
 mod erase;

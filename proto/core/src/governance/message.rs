@@ -94,8 +94,12 @@ pub enum VolumeAsk {
     /// `VersionTrace`; see [`crate::access::guard::trace_version`]. Governors only; needs feature level 12.
     TraceVersion { dir: Ino, version: u64 },
     /// `SourceCopies`; see [`crate::access::guard::find_source`]. With a reason, the files are erased. Governors only;
-    /// needs feature level 12.
+    /// needs feature level 12. The answer is `Erasing` while files remain to be hashed.
     EraseSource { dir: Ino, path: String, version: Box<VersionTrace>, reason: Option<String> },
+    /// `Done`. The first step of `Erase`: the version becomes unreadable, and keeps its files. Needs feature level 12.
+    Withhold { dir: Ino, erasure: Erasure, reason: String },
+    /// `IsErased`, for the directory of a version, which need not exist any more. It needs no permission.
+    IsErased(Birth),
     /// As `Inspect`, in a snapshot. Needs feature level 7.
     InspectAt { epoch: Epoch, inos: Vec<Ino> },
     /// `Directories`, for the first of these and as many more as fit. It is not audited. Needs feature level 12.
@@ -200,6 +204,8 @@ pub enum GovernAnswer {
     VersionTrace(VersionTrace),
     /// As they were before the request.
     SourceCopies(SourceCopies),
+    /// For [`VolumeAsk::IsErased`].
+    IsErased(bool),
     /// The version and the id of each pending proposal.
     Proposed(Vec<(u64, u64)>),
     /// `None` if none is recorded.

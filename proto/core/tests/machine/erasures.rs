@@ -27,6 +27,8 @@ fn an_erasure_holds_in_snapshots_and_does_not_guard_the_space() {
     assert!(!Guard::exists(&group.records, SPACE).unwrap());
 
     let filter = ErasureFilter::of(&group.records, VOLUME).unwrap().unwrap();
+    assert!(filter.has(Birth::from(&erased)).unwrap() && !filter.has(Birth::from(&kept)).unwrap());
+
     let ask = |query: Query| {
         let query = Query::At { epoch, query: Box::new(query) };
         filter.answer(&query, group.query(query.clone()).unwrap()).unwrap()

@@ -1,6 +1,7 @@
 //! Finds a version, and the files that it was published from, in all volumes and snapshots of a space.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -8,23 +9,24 @@ use super::erased::entries;
 use super::ledger::{MANIFEST, descend, inline_text};
 use super::{seen, split};
 use crate::governance::hints::Birth;
-use crate::ids::{Epoch, Ino, VolumeId};
+use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
 use crate::machine;
 use crate::name::{Name, XattrName};
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::{HISTORY, record_name};
-use crate::namespace::inode::{Inode, Kind};
+use crate::namespace::inode::{Extent, Inode, Kind};
 use crate::namespace::layers::Layers;
 use crate::namespace::restrictions::Restriction;
 use crate::namespace::{records, snapshot};
 use crate::refusal::Refusal;
-use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 
 /// On the directory of a version: the path of the artifacts that it was published from.
 pub const SOURCE_XATTR: &str = "user.weft.source";
 /// The most entries of a tree that is compared with another.
 const MAX_ENTRIES: u64 = 100_000;
+/// The most files that one search returns to be hashed.
+const MAX_UNHASHED: usize = 1024;
 
 /// What a governor learns about a version, without the right to read it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,9 +38,29 @@ pub struct VersionTrace {
     pub is_erased: bool,
     /// The path in its [`SOURCE_XATTR`], or else the URIs of its registration with MLflow.
     pub sources: Vec<String>,
-    /// The hash of each file's path, and its size. `None` if there are too many, or they were not asked for.
+    /// For each file, its [`path_key`] and the first 64 bits of its SHA-256. `None` if the manifest was not read.
     pub files: Option<Vec<(u64, u64)>>,
 }
+
+/// Identifies the contents of a file: its volume, the file, and its [`Inode::version`].
+pub type ContentId = (VolumeId, Birth, u64);
+
+/// A file for the leader to read.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct UnreadFile {
+    /// Its contents.
+    pub id: ContentId,
+    /// The space of its chunks.
+    pub space: SpaceId,
+    /// In bytes.
+    pub size: u64,
+    /// In order. Each `len` ends within the file.
+    pub extents: Vec<Extent>,
+}
+
+/// A trace that lacks what only the manifest tells, and that manifest.
+type Traced = (VersionTrace, Option<UnreadFile>);
 
 /// A version's files in the tree that it was published from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,7 +68,7 @@ pub struct VersionTrace {
 pub struct SourceCopies {
     /// The volumes, and their snapshots, that have such files.
     pub holders: Vec<(VolumeId, Option<Name>)>,
-    /// Some files have the same names, but another size or a later modification time. They are not erased.
+    /// Some files have the same names, but other contents, here or in a snapshot or clone. They are not erased.
     pub has_changed_files: bool,
 }
 
@@ -60,6 +82,8 @@ pub struct SourceFiles {
     pub files: BTreeSet<Birth>,
     /// Their entries in the volume that was asked: the directory, the name and the file.
     pub entries: Vec<(Ino, Name, Ino)>,
+    /// If there are any, nothing is decided: hash them, and search again.
+    pub unhashed: Vec<UnreadFile>,
 }
 
 /// A volume as it is, or a snapshot.
@@ -75,12 +99,9 @@ struct File {
     /// Relative to its tree.
     path: String,
     birth: Birth,
-    size: u64,
-    mtime: Timestamp,
 }
 
-/// Finds a version of the ledger `dir`, also one that has left it. `registered` gives the sources in the text of a
-/// manifest; without it, neither sources nor files are listed.
+/// Finds a version of the ledger `dir`, also one that has left it.
 ///
 /// # Errors
 /// The store failed. The inner error: ENOENT if the ledger has never had that version.
@@ -89,9 +110,8 @@ pub fn trace_version(
     volume: VolumeId,
     dir: Ino,
     version: u64,
-    registered: Option<fn(&str) -> Vec<String>>,
-) -> Result<Result<VersionTrace, Refusal>, ViewError> {
-    let find = || -> Result<VersionTrace, Fail> {
+) -> Result<Result<Traced, Refusal>, ViewError> {
+    let find = || -> Result<Traced, Fail> {
         // A clone numbers its versions and inodes by itself. It has this version only if it has this record.
         let record = publication(&seen(view, volume, None)?, volume, dir, version)?;
         let space = records::head(view, volume)?.space;
@@ -107,20 +127,26 @@ pub fn trace_version(
                 {
                     let tree = Birth { ino, time: state.inode(ino)?.btime };
                     let is_erased = Restriction::of(view, space, tree)?.is_erased;
-                    let sources = registered.map(|parse| state.sources(ino, parse)).transpose()?.unwrap_or_default();
-                    let files = if registered.is_none() { None } else { split(state.files(ino))?.ok() };
-                    let files = files.map(|files| files.iter().map(|file| (file.key(), file.size)).collect());
-                    return Ok(VersionTrace { tree: Some(tree), is_erased, sources, files });
+                    let source = records::xattr(&state.layers, state.volume, ino, &XattrName::parse(SOURCE_XATTR)?)?;
+                    let sources = source.iter().map(|path| String::from_utf8_lossy(path).into_owned()).collect();
+                    let manifest = descend(&state.layers, state.volume, ino, &[MANIFEST])?;
+                    let manifest = manifest.map(|file| state.unread(space, file)).transpose()?;
+                    return Ok((VersionTrace { tree: Some(tree), is_erased, sources, files: None }, manifest));
                 }
             }
         }
-        Ok(VersionTrace::default())
+        Ok((VersionTrace::default(), None))
     };
     split(find())
 }
 
-/// Finds a version's files at `path` below `dir`. Publishing has checked that they did not change meanwhile, so each is
-/// the last one of its name and size from before the version.
+/// Stands for the path of a file in its version.
+pub fn path_key(path: &str) -> u64 {
+    xxh3_64(path.as_bytes())
+}
+
+/// Finds a version's files at `path` below `dir`, by their names and `hashes`. A restriction holds for an inode in its
+/// whole space, so a file counts only if no volume or snapshot has other data in it.
 ///
 /// # Errors
 /// The store failed. The inner error: a tree is too large.
@@ -130,31 +156,47 @@ pub fn find_source(
     dir: Ino,
     path: &str,
     version: &VersionTrace,
+    hashes: &BTreeMap<ContentId, u64>,
 ) -> Result<Result<SourceFiles, Refusal>, ViewError> {
     let find = || -> Result<SourceFiles, Fail> {
-        let published = version.tree.ok_or(Refusal::NoEntry)?.time;
-        let sizes: BTreeMap<u64, u64> = version.files.iter().flatten().copied().collect();
+        let space = records::head(view, volume)?.space;
+        let expected: BTreeMap<u64, u64> = version.files.iter().flatten().copied().collect();
         let top = Birth { ino: dir, time: records::inode(&seen(view, volume, None)?, volume, dir)?.btime };
         let all = states(view, volume)?;
 
-        let mut newest: BTreeMap<u64, (Timestamp, Birth)> = BTreeMap::new();
-        let mut changed = BTreeSet::new();
+        let mut candidates = BTreeSet::new();
         for state in &all {
             for file in state.files_at(top, path)? {
-                let Some(size) = sizes.get(&file.key()) else { continue };
-                let written = file.mtime.max(file.birth.time);
-                let is_current = state.volume == volume && state.snapshot.is_none();
-                if written > published || is_current && file.size != *size {
-                    changed.insert(file.birth);
-                } else if file.size == *size && newest.get(&file.key()).is_none_or(|(known, _)| *known < written) {
-                    newest.insert(file.key(), (written, file.birth));
+                candidates.extend(expected.get(&path_key(&file.path)).map(|hash| (file.birth, *hash)));
+            }
+        }
+
+        let mut found = SourceFiles::default();
+        for (file, wanted) in candidates {
+            let mut contents = BTreeMap::new();
+            for state in &all {
+                if let Some(inode) = records::inode_if(&state.layers, state.volume, file.ino)?
+                    && inode.btime == file.time
+                    && inode.nlink > 0
+                    && (inode.size > 0 || state.snapshot.is_none())
+                {
+                    contents.insert((state.volume, file, inode.version), state);
+                }
+            }
+
+            if contents.keys().all(|id| hashes.get(id) == Some(&wanted)) {
+                found.files.insert(file);
+            } else {
+                found.copies.has_changed_files = true;
+            }
+
+            for (id, state) in contents {
+                if !hashes.contains_key(&id) && found.unhashed.len() < MAX_UNHASHED {
+                    found.unhashed.push(state.unread(space, file.ino)?);
                 }
             }
         }
 
-        let files: BTreeSet<Birth> = newest.into_values().map(|(_, file)| file).collect();
-        let copies = SourceCopies { holders: Vec::new(), has_changed_files: !changed.is_empty() };
-        let mut found = SourceFiles { copies, files: &files - &changed, entries: Vec::new() };
         for state in &all {
             let mut held = state.files_at(top, path)?;
             held.retain(|file| found.files.contains(&file.birth));
@@ -221,13 +263,22 @@ impl State<'_> {
         records::named_inode(&self.layers, self.volume, ino)
     }
 
-    fn sources(&self, tree: Ino, registered: fn(&str) -> Vec<String>) -> Result<Vec<String>, Fail> {
-        if let Some(path) = records::xattr(&self.layers, self.volume, tree, &XattrName::parse(SOURCE_XATTR)?)? {
-            return Ok(vec![String::from_utf8_lossy(&path).into_owned()]);
-        }
+    fn unread(&self, space: SpaceId, ino: Ino) -> Result<UnreadFile, ViewError> {
+        let inode = self.inode(ino)?;
+        let end = inode.cut_at.unwrap_or(u64::MAX).min(inode.size);
 
-        let Some(manifest) = descend(&self.layers, self.volume, tree, &[MANIFEST])? else { return Ok(Vec::new()) };
-        Ok(inline_text(&self.layers, self.volume, manifest)?.as_deref().map(registered).unwrap_or_default())
+        let mut extents = Vec::new();
+        records::extents(&self.layers, self.volume, ino, inode.generation, 0, |extent| {
+            if extent.offset >= end {
+                return ControlFlow::Break(());
+            }
+            let len = u64::from(extent.len).min(end - extent.offset) as u32;
+            extents.push(Extent { len, ..extent });
+            ControlFlow::Continue(())
+        })?;
+
+        let id = (self.volume, Birth { ino, time: inode.btime }, inode.version);
+        Ok(UnreadFile { id, space, size: inode.size, extents })
     }
 
     /// The path may lead to a single file.
@@ -267,11 +318,7 @@ impl State<'_> {
 
 impl File {
     fn of(parent: Ino, path: String, ino: Ino, inode: &Inode) -> Option<File> {
-        let file = File { parent, path, birth: Birth { ino, time: inode.btime }, size: inode.size, mtime: inode.mtime };
+        let file = File { parent, path, birth: Birth { ino, time: inode.btime } };
         (inode.kind == Kind::File && inode.size > 0).then_some(file)
-    }
-
-    fn key(&self) -> u64 {
-        xxh3_64(self.path.as_bytes())
     }
 }

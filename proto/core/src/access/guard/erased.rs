@@ -45,6 +45,14 @@ impl<'a> ErasureFilter<'a> {
         self.space
     }
 
+    /// Whether this very file or directory is erased.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn has(&self, birth: Birth) -> Result<bool, ViewError> {
+        Ok(Restriction::of(self.view, self.space, birth)?.is_erased)
+    }
+
     /// Refuses the extent map of an erased file, and takes such files out of a bulk answer.
     ///
     /// # Errors
@@ -114,7 +122,7 @@ impl<'a> ErasureFilter<'a> {
             for (name, ino) in entries(&layers, self.volume, dir)? {
                 let Ok(version) = name.parse::<u64>() else { continue };
                 let time = records::named_inode(&layers, self.volume, ino)?.btime;
-                if Restriction::of(self.view, self.space, Birth { ino, time })?.is_erased {
+                if self.has(Birth { ino, time })? {
                     found.push(version);
                 }
             }
@@ -128,7 +136,7 @@ impl<'a> ErasureFilter<'a> {
         let find = || -> Result<bool, Fail> {
             let layers = seen(self.view, self.volume, epoch)?;
             for (at, inode) in ancestry(&layers, self.volume, ino)? {
-                if Restriction::of(self.view, self.space, Birth { ino: at, time: inode.btime })?.is_erased {
+                if self.has(Birth { ino: at, time: inode.btime })? {
                     return Ok(descend(&layers, self.volume, at, &[MANIFEST])? != Some(ino));
                 }
             }

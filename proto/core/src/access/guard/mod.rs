@@ -44,7 +44,9 @@ use crate::namespace::{records, snapshot};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 pub use below::{GovernedJunction, governed_junctions};
-pub use copies::{SOURCE_XATTR, SourceCopies, SourceFiles, VersionTrace, find_source, trace_version};
+pub use copies::{
+    ContentId, SOURCE_XATTR, SourceCopies, SourceFiles, UnreadFile, VersionTrace, find_source, path_key, trace_version,
+};
 pub use edit::{Edit, Mirrored, for_mirror};
 pub use erased::ErasureFilter;
 pub use index::BindingCache;
