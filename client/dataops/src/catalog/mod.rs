@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use weft_client::fs::Fs;
 use weft_client::governance::{EntryId, MAX_DOCUMENT};
 use weft_client::site::ROOT_VOLUME;
-use weft_client::{Kind, Refusal};
+use weft_client::{Ino, Kind, Refusal};
 
 pub use self::columns::{Column, csv_rows};
 use self::describe::Description;
@@ -239,6 +239,39 @@ impl Catalog {
         for mut stored in entries {
             stored.is_stale = true;
             warnings.extend(self.update_stale(&stored).await.err().map(|error| outdated(&stored.entry.path, &error)));
+        }
+        Ok(warnings)
+    }
+
+    /// Takes an erased version out of the entries that its ledger has in related volumes. Returns warnings.
+    pub(crate) async fn refresh_copies(
+        &self,
+        own: &weft_client::Volume,
+        ledger: Ino,
+        version: u64,
+    ) -> Result<Vec<String>> {
+        let mut entries = self.entries(None).await?;
+        entries.retain(|each| each.id.1 == ledger && each.entry.versions.contains(&version));
+        follow(&self.fs, &mut entries).await?;
+
+        let mut warnings = Vec::new();
+        for volume in own.relatives().await? {
+            let slot = volume.info().slot;
+            let Some(stored) = entries.iter().find(|each| each.id.0 == slot && !each.is_gone) else { continue };
+            // A clone gives the same numbers to other versions.
+            if !volume.erased_versions(self.fs.cred(), ledger).await?.contains(&version) {
+                continue;
+            }
+
+            let path = &stored.entry.path;
+            let is_updated = match self.revision(stored).await {
+                Ok(Some(revision)) => self.update(path, stored, revision).await.is_ok(),
+                _ => false,
+            };
+            if !is_updated {
+                volume.set_catalog_entry(self.fs.cred(), ledger, None).await.at(path)?;
+                warnings.push(format!("{path} was taken out of the catalog: `weft catalog add` lists it again"));
+            }
         }
         Ok(warnings)
     }

@@ -304,7 +304,11 @@ impl<'a> Search<'a> {
             }
             // The same files were published again.
             (None, Ok(found)) => return self.add(Node::of(&found), Some(found)),
-            (None, Err(problem)) => problem,
+            (None, Err(DENIED)) => DENIED,
+            (None, Err(problem)) => {
+                let is_erased = Box::pin(whereabouts::is_erased(fs, id, identity, &user.path)).await?;
+                if is_erased { "erased" } else { problem }
+            }
         };
         self.add(Node { problem: Some(problem), ..node }, None)
     }

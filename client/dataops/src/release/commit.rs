@@ -169,7 +169,7 @@ impl Releases {
             let ledger = self.ledger(path).await?;
             let by_commit = version_of_commit(revision);
             let version = match (by_commit, revision.parse()) {
-                (Some(version), _) if ledger.erased().await?.contains(&version) => None,
+                (Some(version), _) if ledger.is_erased(version).await? => None,
                 (Some(version), _) => Some(version),
                 _ if revision == "main" => Some(ledger.newest().await?),
                 (None, Ok(at)) => optional(ledger.resolve(&at).await)?,

@@ -9,7 +9,6 @@ use weft_client::erasures::VersionTrace;
 use weft_client::fs::Fs;
 use weft_client::governance::governs;
 use weft_client::{Attr, Found, Ino, Refusal, Timestamp, Volume};
-use weft_core::governance::audit::MAX_TEXT;
 
 use super::ledger::{Ledger, STAGING};
 use super::resolve::{self, Staging};
@@ -141,19 +140,21 @@ impl Releases {
         let manifest = permitted(optional(Manifest::read(&self.fs, &join(path, version)).await))?.flatten();
         let described =
             permitted(optional(Info::read_with_provenance(&self.fs, &join(path, version)).await))?.flatten();
-        let mut plan = ledger.plan_erase(&tree, manifest.as_ref()).await?;
-
-        // Only the version names its run, so that comes first, unless the leader will refuse the version.
-        let mirror = ledger.volume.mirror_state(self.fs.cred()).await.at(path)?.target;
-        let is_refused = mirror.is_some_and(|it| it.follows()) || reason.trim().is_empty() || reason.len() > MAX_TEXT;
-        if !is_refused && let Some(trace) = &tree.trace {
-            Box::pin(ledger.erase_run_copies(trace, Some(reason), &mut plan)).await?;
-        }
+        let plan = ledger.plan_erase(&tree, manifest.as_ref()).await;
 
         let mut erasure = weft_client::releases::Erasure::default();
         erasure.path = path.clone();
         erasure.version = version;
         erasure.digest = manifest.as_ref().map(|manifest| manifest.info.digest.clone()).unwrap_or_default();
+
+        // Only the version names its run, so its files go last. It is unreadable meanwhile, also if a step fails.
+        if tree.trace.as_ref().is_some_and(|trace| plan.is_err() || !trace.sources.is_empty()) {
+            Box::pin(ledger.volume.withhold_version(self.fs.cred(), ledger.ino, &erasure, reason)).await.at(path)?;
+        }
+        let mut plan = plan?;
+        if let Some(trace) = &tree.trace {
+            Box::pin(ledger.erase_run_copies(trace, Some(reason), &mut plan)).await?;
+        }
         ledger.volume.erase_version(self.fs.cred(), ledger.ino, &erasure, reason).await.at(path)?;
 
         if let Some(((info, provenance), attr)) = described.zip(tree.attr) {
@@ -167,6 +168,9 @@ impl Releases {
         let catalog = Catalog::new(self.fs.clone());
         if !catalog.refresh(path).await.is_empty() && optional(catalog.remove(path).await)?.is_some() {
             plan.warnings.push(format!("{path} was taken out of the catalog: `weft catalog add` lists it again"));
+        }
+        if tree.trace.is_some() {
+            plan.warnings.extend(Box::pin(catalog.refresh_copies(&ledger.volume, ledger.ino, version)).await?);
         }
         Ok(plan)
     }
@@ -215,22 +219,10 @@ impl Tree {
 }
 
 impl Ledger {
-    async fn trace(&self, version: u64) -> Result<Option<VersionTrace>> {
-        let traced = self.volume.trace_version(self.fs.cred(), self.ino, version).await.at(&self.path);
-        let Some(mut trace) = optional(traced)?.flatten() else { return Ok(None) };
-
-        // Weft 0.2.1 names the run only in the manifest, and the leader cannot read a long one.
-        if trace.sources.is_empty() {
-            let read = permitted(optional(Info::read_with_provenance(&self.fs, &join(&self.path, version)).await))?;
-            if let Some(from) = read.flatten().and_then(|(_, provenance)| provenance.registration) {
-                trace.sources = vec![from.source, format!("models:/{}", from.model_id)];
-            }
-        }
-        Ok(Some(trace))
-    }
-
     async fn tree(&self, version: u64) -> Result<Tree> {
-        let trace = Box::pin(self.trace(version)).await?;
+        let traced = Box::pin(self.volume.trace_version(self.fs.cred(), self.ino, version)).await;
+        let trace = optional(traced.at(&self.path))?.flatten();
+
         let trash = join(&join(&self.path, STAGING), format!("trash-erased-{version}"));
         let attr = match optional(self.version_dir(version).await)? {
             None => permitted(optional(self.fs.metadata(trash).await))?.flatten(),
@@ -277,7 +269,7 @@ impl Ledger {
         }
 
         match manifest {
-            Some(manifest) => plan.holders.extend(self.holders_by_content(manifest).await?),
+            Some(manifest) => plan.holders.extend(self.holders_by_content(manifest, &mut plan.warnings).await?),
             None => {
                 let unknown = "its aliases, its inputs and other versions with its files are not listed";
                 plan.warnings.push(format!("the version is gone, or you may not read it: {unknown}"));
@@ -352,7 +344,7 @@ impl Ledger {
         Ok(holders)
     }
 
-    async fn holders_by_content(&self, erased: &Manifest) -> Result<Vec<Holder>> {
+    async fn holders_by_content(&self, erased: &Manifest, warnings: &mut Vec<String>) -> Result<Vec<Holder>> {
         let sums = |manifest: &Manifest| -> BTreeSet<String> {
             let of_file = |content: &Content| match content {
                 Content::File { size: 1.., sha256, .. } => Some(sha256.clone()),
@@ -364,7 +356,11 @@ impl Ledger {
         let own = sums(erased);
         let mut holders = Vec::new();
         for version in self.versions().await?.into_iter().filter(|other| *other != erased.info.version) {
-            let other = permitted(optional(Manifest::read(&self.fs, &join(&self.path, version)).await))?.flatten();
+            let other = permitted(optional(Manifest::read(&self.fs, &join(&self.path, version)).await))?;
+            let Some(other) = other else {
+                warnings.push(format!("you may not read {}@{version}, which may have the same files", self.path));
+                continue;
+            };
             if other.is_some_and(|other| !sums(&other).is_disjoint(&own)) {
                 holders.push(Holder { kind: HolderKind::Version, name: format!("{}@{version}", self.path) });
             }

@@ -156,6 +156,15 @@ impl Ledger {
         Ok(erased.at(&self.path)?.into_iter().collect())
     }
 
+    /// False for a version whose directory is gone.
+    pub(super) async fn is_erased(&self, version: u64) -> Result<bool> {
+        if !self.volume.may_have_erasures() {
+            return Ok(false);
+        }
+        let Some(dir) = self.lookup(&version.to_string()).await? else { return Ok(false) };
+        Box::pin(self.volume.is_erased(self.fs.cred(), (&dir).into())).await.at(&self.path)
+    }
+
     /// The version that an alias points to.
     pub(super) async fn alias(&self, alias: &str) -> Result<Option<u64>> {
         while let Some(link) = self.lookup(&format!("@{alias}")).await? {
@@ -176,7 +185,7 @@ impl Ledger {
     pub(crate) fn resolve<'a>(&'a self, at: &'a Ref) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let version = self.resolve_entry(at).await?;
-            if !self.erased().await?.contains(&version) {
+            if !self.is_erased(version).await? {
                 return Ok(version);
             }
             if matches!(at, Ref::Alias(alias) if alias == LATEST)

@@ -7,11 +7,12 @@ use serde::Serialize;
 use weft_client::Timestamp;
 use weft_client::governance::RequestState;
 
+use super::erase::permitted;
 use super::ledger::Ledger;
 use super::reference::LATEST;
 use super::retire::{Force, override_hint};
 use super::{Action, Event, Release, Releases};
-use crate::error::{At, Error, Result};
+use crate::error::{At, Error, Result, optional};
 use crate::governance::proposals;
 
 /// Which versions to keep, beside those that are needed.
@@ -68,14 +69,24 @@ impl Releases {
         let proposed = self.proposed(&ledger).await?;
         let mut pruned = Pruned { path: ledger.path.clone(), dry_run: options.dry_run, ..Pruned::default() };
 
-        let mut versions = ledger.versions().await?;
-        let readable = self.versions(path).await?;
+        let names = ledger.names().await?;
+        let mut versions: Vec<u64> = names.versions.iter().copied().collect();
+        let mut readable = self.versions(path).await?;
         versions.truncate(versions.len().saturating_sub(options.keep));
         if let Some(limit) = options.older_than {
             let history = ledger.history().await?;
             let ages = ages(&history, self.fs.client().settled_time().await?);
             versions.retain(|each| ages.get(each).is_some_and(|age| *age >= limit));
         }
+
+        // The directory of an erased version is of no use, however new it is.
+        for &version in &names.erased {
+            let read = ledger.read_release(version, names.aliases_of(version)).await;
+            readable.extend(permitted(optional(read))?.flatten());
+            versions.push(version);
+        }
+        versions.sort_unstable();
+        readable.sort_by_key(|each| each.info.version);
 
         // Newest first, since a version may be needed only by a newer one.
         for version in versions.into_iter().rev() {

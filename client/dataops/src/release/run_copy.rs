@@ -12,7 +12,7 @@ use crate::path::{self, join};
 use crate::tracking::{experiment_of, source_path};
 
 impl Staged {
-    /// The servers cannot read a long manifest, and a governor may not.
+    /// The manifest names only the source of a registration, and by a URI.
     pub(super) async fn set_source(&self, source: &Source) -> Result<()> {
         let Source::Cluster(source) = source else { return Ok(()) };
         if experiment_of(source).is_none() {
@@ -35,6 +35,13 @@ impl Ledger {
     ) -> Result<()> {
         let mut paths: Vec<String> = trace.sources.iter().filter_map(|source| source_path(source)).collect();
         paths.dedup();
+        if paths.is_empty() && trace.tree.is_some() {
+            if let Some(source) = trace.sources.first() {
+                plan.warnings.push(format!("files in {source} stay: that is no run or logged model of this cluster"));
+            } else if trace.files.is_none() && !trace.is_erased {
+                plan.warnings.push("its manifest is unreadable or too long: any files in its run stay".into());
+            }
+        }
 
         let mut is_found = false;
         for path in &paths {
@@ -42,7 +49,9 @@ impl Ledger {
                 Ok((volume, copies)) => {
                     is_found |= !copies.holders.is_empty();
                     self.list_copies(path, volume, &copies, plan).await?;
-                    copies.has_changed_files.then(|| "they have changed since it was published".to_string())
+                    copies
+                        .has_changed_files
+                        .then(|| "they have other contents, now or in a snapshot or clone".to_string())
                 }
                 Err(error) if error.is_transient() => return Err(error),
                 Err(error) => Some(error.to_string()),

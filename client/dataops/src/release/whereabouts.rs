@@ -12,6 +12,7 @@ use weft_core::mirror::named::superseded_name;
 
 use super::erase::permitted;
 use super::identity::{self, SnapshotIdentity};
+use super::{Ledger, ReleaseId};
 use crate::error::{At, Error, Result, visible};
 use crate::locate::{DirId, Location, locate, volume_paths};
 use crate::path::{self, name};
@@ -58,6 +59,28 @@ pub(crate) fn ledger_paths<'a>(
         }
         Ok(found)
     })
+}
+
+/// Whether an input of the release at `near` is erased, by whichever path that was done.
+pub(crate) async fn is_erased(fs: &Fs, id: &ReleaseId, identity: Option<ReleaseIdentity>, near: &str) -> Result<bool> {
+    let ledger = visible(Ledger::open(fs, &id.path).await)?;
+    let Some(identity) = identity else {
+        let Some(ledger) = ledger else { return Ok(false) };
+        return ledger.is_erased(id.version).await;
+    };
+
+    let mut spaces = vec![identity.space];
+    spaces.extend(ledger.map(|ledger| ledger.volume.info().space));
+    spaces.extend(space_of(fs, Some(near)).await?);
+    let mut volumes = Volumes::fetch(fs).await?.of(&spaces).await?;
+    volumes.dedup_by_key(|volume| volume.info().space);
+
+    for volume in volumes {
+        if visible(volume.is_erased(fs.cred(), identity.tree).await.at(&id.path))? == Some(true) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The path of a release's ledger, if that is no longer `path`. It asks only what is not audited.

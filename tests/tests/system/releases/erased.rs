@@ -20,7 +20,8 @@ fn no_snapshot_clone_or_rollback_brings_an_erased_version_back() {
     assert_eq!(shell.json("weft dataset show /v/d --json")["version"], 1);
     shell.run(
         "weft dataset publish f /v/d; weft dataset verify /v/d@4
-        weft dataset retire /v/d@2; weft dataset erase /v/d@3 --reason again; ! weft stat /v/d/3",
+        weft dataset erase /v/d@3 --reason again; weft dataset prune /v/d --keep 9; weft stat /v/d/1
+        ! weft stat /v/d/2 && ! weft stat /v/d/3",
     );
 }
 
@@ -30,14 +31,17 @@ fn the_files_in_the_run_go_too_although_the_governor_may_not_read_them() {
     let admin = cluster.shell();
     let run = "7/runs/00000007ffffffffffffffffffffffff/artifacts";
     admin.run(&format!(
-        "weft volume create v; weft mkdir -p /v/{run}; echo 1 >f; weft put f /v/{run}/weights
-        weft model publish weft:/v/{run} /v/m; weft put f /v/{run}/notes; weft snapshot create v@s
+        "weft volume create v; weft mkdir -p /v/{run}; seq 9999 >f; weft put f /v/{run}/weights
+        echo 1 >f; weft put f /v/{run}/notes; echo 2 >f; weft put f /v/older
+        weft model publish weft:/v/{run} /v/m
+        weft rm /v/{run}/notes; weft mv /v/older /v/{run}/notes; weft snapshot create v@s
         weft policy create p --read r:admin --write r:admin; weft policy attach p /v/7; weft policy attach p /v/m
         weft user add maria --uids '*' --role governance --out maria"
     ));
     let maria = admin.clone().with("WEFT_CREDENTIAL", admin.directory.join("maria"));
 
     assert_eq!(maria.json("weft model erase /v/m@1 --reason asked --json")["artifacts"][0], format!("/v/{run}"));
+    // It has the name and the size of one of the version's files, and is older than the version.
     assert_eq!(admin.run(&format!("weft ls /v/{run}")), "notes");
     admin.fails(&format!("weft cat /v/.snapshot/s/{run}/weights"), "erased");
     assert_eq!(maria.json("weft model erase /v/m@1 --dry-run --json")["holders"][0]["name"], "v@s");
