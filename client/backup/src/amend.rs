@@ -1,7 +1,8 @@
 //! Applies the erasures and revocations of later backups to the one that is being read.
 //!
 //! The later backups are those of the same cluster and of its successors. A restore forks the history, so the newest of
-//! each branch counts; for a space that was purged, the newest that still has it.
+//! each branch counts; for a space that was purged, the newest that still has it. One that cannot be read is reported,
+//! and fails nothing: it may be the reason for using an older backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -9,12 +10,13 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 use weft_core::governance::erasures::Erasure;
-use weft_core::ids::SpaceId;
+use weft_core::ids::{SiteId, SpaceId};
 use weft_core::image::Part;
 use weft_core::image::amend::{self, LaterState, Withdrawn};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::restrictions::erased;
 use weft_core::namespace::inode::ExtentBody;
+use weft_core::view::Changes;
 
 use crate::error::{Error, Result, damage};
 use crate::format::Manifest;
@@ -22,13 +24,13 @@ use crate::get::image::Image;
 use crate::history::{History, Made};
 use crate::index::Index;
 use crate::repository::{Backup, Repository};
-use crate::transfer::{Transfer, compute};
+use crate::transfer::Transfer;
 
 /// What later backups have changed in a backup that was read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Amended {
-    /// The ids of the backups whose erasures and revocations were applied, the newest first.
+    /// The ids of the backups whose erasures and revocations were applied.
     pub by: Vec<String>,
     /// The ids of those that could not be read.
     pub skipped: Vec<String>,
@@ -46,100 +48,131 @@ pub(crate) struct Wanted<'a> {
     pub(crate) has_revocations: bool,
 }
 
-impl Repository {
-    pub(crate) async fn amended(
-        &self,
-        history: History,
-        wanted: Wanted<'_>,
-        index: &Arc<Index>,
-        transfer: &Transfer,
-    ) -> Result<(Image, Amended)> {
-        let later: Vec<Made> = history.0.into_iter().rev().take_while(|made| made.id != wanted.id).collect();
-        let mut job = Job {
-            repository: self.clone(),
-            index: index.clone(),
-            backup: wanted.manifest.backup(wanted.id)?,
-            image: Image::new(self.clone(), wanted.id, wanted.manifest.clone())?,
-            has_revocations: wanted.has_revocations,
-            done: BTreeMap::new(),
-            amended: Amended::default(),
-        };
-
-        let skips_unreadable = transfer.skips_unreadable;
-        compute(move || {
-            for Made { id, manifest } in later {
-                // The branch of an unreadable manifest is unknown, so any newer backup stands in for it.
-                if manifest.as_ref().is_err_and(Error::is_damage) && !job.amended.by.is_empty() {
-                    continue;
-                }
-                match manifest.and_then(|manifest| job.apply(&id, &manifest)) {
-                    Ok(()) => {}
-                    Err(_) if skips_unreadable => job.amended.skipped.push(id),
-                    Err(cause) => return Err(Error::LaterUnreadable { id, cause: cause.to_string() }),
-                }
-            }
-            Ok((job.image, job.amended))
-        })
-        .await
-    }
-}
-
-/// It runs on a blocking thread, since records are read through a synchronous view.
-struct Job {
+/// Amends a backup one space at a time, so that a `get` reads only those that it enters. Use it on a blocking thread,
+/// since records are read through a synchronous view.
+pub(crate) struct Amender {
+    pub(crate) image: Image,
+    pub(crate) amended: Amended,
     repository: Repository,
     index: Arc<Index>,
     backup: Backup,
-    image: Image,
     has_revocations: bool,
-    /// The spaces that have been applied, by the site, term and skip of each branch.
-    done: BTreeMap<(u32, u64, u64), BTreeSet<SpaceId>>,
-    amended: Amended,
+    /// The newest first.
+    later: Arc<[Later]>,
+    /// The one that was read last, with its id.
+    opened: Option<(String, Image)>,
+    covered: BTreeSet<SpaceId>,
 }
 
-impl Job {
-    /// Applies all parts of a later backup that can be read, and returns the first error.
-    fn apply(&mut self, id: &str, manifest: &Manifest) -> Result<()> {
-        let cluster = manifest.backup(id)?.cluster;
-        let site = self.backup.cluster.site;
-        if cluster.site != site && !manifest.predecessors.contains(&site.0) {
-            return Ok(());
-        }
+struct Later {
+    id: String,
+    /// Its site, term and skip.
+    branch: (SiteId, u64, u64),
+    level: FeatureLevel,
+    /// The cluster state, and the spaces whose restrictions it has.
+    spaces: BTreeSet<SpaceId>,
+}
 
-        // Below feature level 12, a space has no restrictions.
-        let mut known: BTreeSet<SpaceId> = [Part::Cluster.space()].into();
-        if cluster.level >= FeatureLevel::REFERENCES {
-            known.extend(cluster.volumes.iter().map(|volume| volume.space));
-        }
+impl Amender {
+    pub(crate) fn new(
+        repository: &Repository,
+        history: History,
+        wanted: Wanted<'_>,
+        index: Arc<Index>,
+    ) -> Result<Amender> {
+        let backup = wanted.manifest.backup(wanted.id)?;
+        let site = backup.cluster.site;
+        let mut amended = Amended::default();
 
-        let branch = (cluster.site.0, manifest.term, manifest.skip);
-        let done = self.done.entry(branch).or_default();
-        let mut spaces: Vec<SpaceId> = self.backup.cluster.parts().iter().map(|(_, part)| part.space()).collect();
-        spaces.retain(|space| known.contains(space) && !done.contains(space));
-        if spaces.is_empty() {
-            return Ok(());
-        }
-
-        let with_pages = Handle::current().block_on(self.repository.manifest(id))?;
-        let later = Image::new(self.repository.clone(), id, with_pages)?;
-        let mut result = Ok(());
-        for space in spaces {
-            let applied = match space == Part::Cluster.space() {
-                true => self.apply_cluster(&later, &known),
-                false => self.apply_space(&later, space),
+        let mut later = Vec::new();
+        for Made { id, manifest } in history.0.into_iter().rev().take_while(|made| made.id != wanted.id) {
+            let Ok((cluster, manifest)) = manifest.and_then(|it| Ok((it.backup(&id)?.cluster, it))) else {
+                amended.skipped.push(id);
+                continue;
             };
-            if applied.is_ok() {
-                self.done.entry(branch).or_default().insert(space);
+            if cluster.site != site && !manifest.predecessors.contains(&site.0) {
+                continue;
             }
-            result = result.and(applied);
+
+            let mut spaces = BTreeSet::from([Part::Cluster.space()]);
+            if cluster.level >= FeatureLevel::REFERENCES {
+                spaces.extend(cluster.volumes.iter().map(|volume| volume.space));
+            }
+            later.push(Later {
+                id,
+                branch: (cluster.site, manifest.term, manifest.skip),
+                level: cluster.level,
+                spaces,
+            });
         }
 
+        Ok(Amender {
+            image: Image::new(repository.clone(), wanted.id, wanted.manifest.clone())?,
+            amended,
+            repository: repository.clone(),
+            index,
+            backup,
+            has_revocations: wanted.has_revocations,
+            later: later.into(),
+            opened: None,
+            covered: BTreeSet::new(),
+        })
+    }
+
+    /// Amends all spaces, and returns the changes of their records.
+    pub(crate) fn cover_all(mut self) -> (BTreeMap<SpaceId, Changes>, Amended) {
+        for (_, part) in self.backup.cluster.parts() {
+            self.cover(part.space());
+        }
+        (self.image.amendments, self.amended)
+    }
+
+    /// Amends a space by the newest readable backup of each branch.
+    pub(crate) fn cover(&mut self, space: SpaceId) {
+        if !self.covered.insert(space) {
+            return;
+        }
+
+        let all = self.later.clone();
+        let mut branches = BTreeSet::new();
+        for later in all.iter().filter(|later| later.spaces.contains(&space)) {
+            if branches.contains(&later.branch) {
+                continue;
+            }
+
+            let list = if self.apply(later, space).is_ok() {
+                branches.insert(later.branch);
+                &mut self.amended.by
+            } else {
+                &mut self.amended.skipped
+            };
+            if !list.contains(&later.id) {
+                list.push(later.id.clone());
+            }
+        }
+    }
+
+    fn apply(&mut self, later: &Later, space: SpaceId) -> Result<()> {
+        let image = match self.opened.take() {
+            Some((id, image)) if id == later.id => image,
+            _ => {
+                let manifest = Handle::current().block_on(self.repository.manifest(&later.id))?;
+                Image::new(self.repository.clone(), &later.id, manifest)?
+            }
+        };
+        let result = match space == Part::Cluster.space() {
+            true => self.apply_cluster(&image, later),
+            false => self.apply_space(&image, space),
+        };
+        self.opened = Some((later.id.clone(), image));
+
+        // Accounts are the newest kind of record that is copied into the cluster state.
+        let copied = later.level.min(FeatureLevel::SIGN_IN);
         for space in self.image.amendments.keys() {
-            let needed = if *space == Part::Cluster.space() { cluster.level } else { FeatureLevel::REFERENCES };
+            let needed = if *space == Part::Cluster.space() { copied } else { FeatureLevel::REFERENCES };
             self.amended.level = self.amended.level.max(needed);
         }
-        result?;
-        self.amended.by.push(id.into());
-        Ok(())
+        result
     }
 
     fn apply_space(&mut self, later: &Image, space: SpaceId) -> Result<()> {
@@ -147,18 +180,18 @@ impl Job {
         self.image.amend(space, |out| amend::erase(out, space, &dirs))
     }
 
-    /// The later backup has the restrictions of the `known` spaces.
-    fn apply_cluster(&mut self, later: &Image, known: &BTreeSet<SpaceId>) -> Result<()> {
+    fn apply_cluster(&mut self, image: &Image, later: &Later) -> Result<()> {
         let space = Part::Cluster.space();
-        let state = later.ask(space, LaterState::read)?;
+        let state = image.ask(space, LaterState::read)?;
         if self.has_revocations {
-            self.image.amend(space, |out| state.revoke(out, &mut self.amended.withdrawn))?;
+            let is_same_site = later.branch.0 == self.backup.cluster.site;
+            self.image.amend(space, |out| state.revoke(out, is_same_site, &mut self.amended.withdrawn))?;
         }
 
         let mut result = Ok(());
         for erasure in self.image.amend(space, |out| state.add_erasures(out))? {
             self.amended.withdrawn.versions.push(format!("{}@{}", erasure.path, erasure.version));
-            result = result.and(self.erase_by_path(&erasure, known));
+            result = result.and(self.erase_by_path(&erasure, &later.spaces));
         }
         result
     }

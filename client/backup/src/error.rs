@@ -33,14 +33,6 @@ pub enum Error {
     /// An object of the repository is not as it was written.
     #[error("{0} is damaged")]
     Damaged(String),
-    /// A backup after the wanted one cannot be read; see [`crate::Transfer::skipping_unreadable`].
-    #[error("the erasures and revocations of the later backup {id} are unknown: {cause}")]
-    LaterUnreadable {
-        /// The later backup.
-        id: String,
-        /// Why.
-        cause: String,
-    },
     /// The process stood still for so long that others may have taken its lock for abandoned.
     #[error("the command was paused for more than a minute, and has lost its lock on the repository; run it again")]
     LockLost,

@@ -14,7 +14,7 @@ use weft_core::site::Volume;
 use weft_core::view::Changes;
 use weft_proto::image::{Delivery, ImageCalls, batches, unexpected};
 
-use crate::amend::{Amended, Wanted};
+use crate::amend::{Amended, Amender, Wanted};
 use crate::create::length;
 use crate::error::{Error, Result};
 use crate::format::{Manifest, Page};
@@ -23,7 +23,7 @@ use crate::index::Index;
 use crate::lock::Lock;
 use crate::pages::size_of;
 use crate::repository::{Backup, Repository};
-use crate::transfer::Transfer;
+use crate::transfer::{Transfer, compute};
 use crate::verify::Checker;
 
 const PAGES_AT_ONCE: usize = 3;
@@ -93,8 +93,8 @@ impl Repository {
         }
 
         let wanted = Wanted { id: &id, manifest: &manifest, has_revocations: true };
-        let (records, amended) = self.amended(history, wanted, &index, transfer).await?;
-        let amendments = records.amendments;
+        let amender = Amender::new(self, history, wanted, index.clone())?;
+        let (amendments, amended) = compute(move || amender.cover_all()).await;
 
         let mut image = backup.cluster.clone();
         image.level = image.level.max(amended.level);
@@ -114,7 +114,7 @@ impl Repository {
                 transfer
                     .note("an earlier run has sent the backup, with the erasures and revocations that it could read");
             }
-            return Ok((backup, Amended::default(), round));
+            return Ok((backup, Amended { skipped: amended.skipped, ..Amended::default() }, round));
         }
 
         for volume in &backup.cluster.volumes {

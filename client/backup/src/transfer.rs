@@ -21,7 +21,6 @@ pub trait Progress: Send + Sync {
 pub struct Transfer {
     progress: Option<Arc<dyn Progress>>,
     bytes_per_s: Option<u64>,
-    pub(crate) skips_unreadable: bool,
     /// When all bytes so far are paid for: a leaky bucket.
     free_at: Mutex<Option<Instant>>,
 }
@@ -37,12 +36,6 @@ impl Transfer {
     #[must_use]
     pub fn limited(self, bytes_per_s: u64) -> Transfer {
         Transfer { bytes_per_s: Some(bytes_per_s).filter(|rate| *rate > 0), ..self }
-    }
-
-    /// Lets a restore or a `get` go on without the erasures and revocations of later backups that cannot be read.
-    #[must_use]
-    pub fn skipping_unreadable(self, skips_unreadable: bool) -> Transfer {
-        Transfer { skips_unreadable, ..self }
     }
 
     pub(crate) fn bytes_per_s(&self) -> Option<u64> {

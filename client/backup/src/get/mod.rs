@@ -18,11 +18,12 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tokio::runtime::Handle;
 use weft_core::ids::{ChunkId, Ino, SpaceId};
+use weft_core::image::Part;
 use weft_core::image::browse::Tree;
 use weft_core::namespace::inode::{Extent, ExtentBody, Inode, Kind};
 
-use self::image::{Image, Node};
-use crate::amend::{Amended, Wanted};
+use self::image::Node;
+use crate::amend::{Amended, Amender, Wanted};
 use crate::error::{Error, Result};
 use crate::history::History;
 use crate::index::Index;
@@ -56,7 +57,7 @@ impl Repository {
     ///
     /// # Errors
     /// The backup lacks the path or is damaged, or another file is in the way. No file is replaced. Or the path was
-    /// erased, also according to a later backup, or such a backup cannot be read.
+    /// erased, also according to a later backup.
     pub async fn get(&self, id: &str, path: &Path, dir: &Path, transfer: &Arc<Transfer>) -> Result<Extracted> {
         Lock::reading(&self.store, transfer, async || {
             let history = History::load_for(self, id).await?;
@@ -65,16 +66,18 @@ impl Repository {
 
             let index = Arc::new(Index::load(self).await?);
             let wanted = Wanted { id: &id, manifest: &manifest, has_revocations: false };
-            let (image, amended) = self.amended(history, wanted, &index, transfer).await?;
+            let amender = Amender::new(self, history, wanted, index.clone())?;
 
-            let extracted = Extracted {
-                path: dir.join(path.file_name().unwrap_or_default()),
-                backup: id,
-                amended,
-                ..Extracted::default()
+            let extracted =
+                Extracted { path: dir.join(path.file_name().unwrap_or_default()), backup: id, ..Extracted::default() };
+            let job = Job {
+                repository: self.clone(),
+                index,
+                amender,
+                transfer: transfer.clone(),
+                last_chunk: None,
+                extracted,
             };
-            let job =
-                Job { repository: self.clone(), index, image, transfer: transfer.clone(), last_chunk: None, extracted };
 
             let path = path.to_path_buf();
             let dir = dir.to_path_buf();
@@ -87,7 +90,7 @@ impl Repository {
 struct Job {
     repository: Repository,
     index: Arc<Index>,
-    image: Image,
+    amender: Amender,
     transfer: Arc<Transfer>,
     last_chunk: Option<(ChunkId, Bytes)>,
     extracted: Extracted,
@@ -95,7 +98,12 @@ struct Job {
 
 impl Job {
     fn run(mut self, path: &Path, dir: &Path) -> Result<Extracted> {
-        let top = self.image.resolve(path)?;
+        let space = self.amender.image.resolve(path)?.space;
+        self.amender.cover(space);
+        self.amender.cover(Part::Cluster.space());
+
+        // It may be erased now.
+        let top = self.amender.image.resolve(path)?;
         std::fs::create_dir_all(dir).map_err(Error::at(dir))?;
 
         let mut left = vec![(top, self.extracted.path.clone())];
@@ -115,12 +123,13 @@ impl Job {
                 continue;
             }
 
+            self.amender.cover(node.space);
             let mut after = None;
-            while let Some((last, children)) = self.image.children(&node, after.as_ref())? {
+            while let Some((last, children)) = self.amender.image.children(&node, after.as_ref())? {
                 for (name, child) in children {
                     let to = to.join(OsStr::from_bytes(name.as_bytes()));
                     match child.inode.kind {
-                        _ if self.image.is_erased(&child)? => self.extracted.erased.push(to),
+                        _ if self.amender.image.is_erased(&child)? => self.extracted.erased.push(to),
                         Kind::Directory => left.push((child, to)),
                         _ => self.write_entry(&child, &to)?,
                     }
@@ -132,7 +141,7 @@ impl Job {
         for (to, inode) in made.iter().rev() {
             File::open(to).and_then(|dir| set_attributes(&dir, inode)).map_err(Error::at(to))?;
         }
-        Ok(self.extracted)
+        Ok(Extracted { amended: self.amender.amended, ..self.extracted })
     }
 
     fn write_entry(&mut self, node: &Node, to: &Path) -> Result<()> {
@@ -173,7 +182,7 @@ impl Job {
         self.transfer.expect(node.inode.allocated);
 
         let mut offset = 0;
-        while let extents @ [.., last] = &self.image.extents(node, offset)?[..] {
+        while let extents @ [.., last] = &self.amender.image.extents(node, offset)?[..] {
             for extent in extents {
                 let data = self.read_extent(extent)?;
                 file.write_all_at(&data, extent.offset).map_err(Error::at(to))?;
@@ -193,7 +202,7 @@ impl Job {
 
         let mut offset = 0;
         let mut compared = 0;
-        while let extents @ [.., last] = &self.image.extents(node, offset)?[..] {
+        while let extents @ [.., last] = &self.amender.image.extents(node, offset)?[..] {
             for extent in extents.iter().filter(|extent| extent.offset < node.inode.size) {
                 let mut data = self.read_extent(extent)?;
                 data.truncate((node.inode.size - extent.offset) as usize);

@@ -36,11 +36,11 @@ pub(crate) async fn run(to: &ConnectArgs, command: BackupCommand, json: bool) ->
             let retention = retention(keep)?;
             prune(&open(&repository).await?, &retention, dry_run, &pace, json).await
         }
-        BackupCommand::Restore { repository, id, skip_unreadable, pace } => {
-            restore(to, &open(&repository).await?, &id, skip_unreadable, &pace, json).await
+        BackupCommand::Restore { repository, id, pace } => {
+            restore(to, &open(&repository).await?, &id, &pace, json).await
         }
-        BackupCommand::Get { repository, id, path, dir, skip_unreadable, pace } => {
-            get(&open(&repository).await?, &id, &path, &dir, skip_unreadable, &pace, json).await
+        BackupCommand::Get { repository, id, path, dir, pace } => {
+            get(&open(&repository).await?, &id, &path, &dir, &pace, json).await
         }
     }
 }
@@ -54,10 +54,6 @@ impl<T> Doing<T> for weft_backup::Result<T> {
                 Error::NoRepository(_) => Err(failure.hint("check the location, or make one with `weft backup init`")),
                 Error::Missing(name) | Error::Damaged(name) if name == "config" => {
                     Err(failure.hint("put back a copy of it, which is the same for all backups"))
-                }
-                Error::LaterUnreadable { .. } => {
-                    Err(failure
-                        .hint("repair that backup, or pass --skip-unreadable to go on with what the others know"))
                 }
                 error if error.is_damage() => {
                     Err(failure.hint("`weft backup verify --deep` shows which backups are intact"))
@@ -261,15 +257,11 @@ async fn restore(
     to: &ConnectArgs,
     repository: &Repository,
     id: &str,
-    skip_unreadable: bool,
     pace: &PaceArgs,
     json: bool,
 ) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let restored = repository
-        .restore(&client, id, &transfer(pace).skipping_unreadable(skip_unreadable))
-        .await
-        .doing("restore the backup")?;
+    let restored = repository.restore(&client, id, &transfer(pace)).await.doing("restore the backup")?;
     let backup = &restored.backup;
 
     if let Some((name, before, now)) = restored.fewer_replicas.first() {
@@ -289,7 +281,7 @@ async fn restore(
         volume_names(backup).len()
     );
 
-    warn_of_skipped(&restored.amended);
+    warn_of_unapplied(&restored.amended);
     let Amended { by, skipped, withdrawn, .. } = &restored.amended;
     if !by.is_empty() {
         text += &format!("\napplied the erasures and revocations of the later backup {}", by.join(", "));
@@ -314,10 +306,24 @@ async fn restore(
     close(&client).await
 }
 
-fn warn_of_skipped(amended: &Amended) {
+fn warn_of_unapplied(amended: &Amended) {
     for id in &amended.skipped {
         output::warning(&Failure::new(format!(
             "the later backup {id} cannot be read, so its erasures and revocations may be missing: repeat them"
+        )));
+    }
+
+    let unproven = amended.withdrawn.unproven_keys.len();
+    if unproven > 0 {
+        output::warning(&Failure::new(format!(
+            "a backup from after another restore or a failover lacks {unproven} of the restored access keys. They may \
+             have been revoked, and work again: check `weft key list`"
+        )));
+    }
+    for policy in &amended.withdrawn.later_strict {
+        output::warning(&Failure::new(format!(
+            "policy {policy} became strict after this backup, so derived data is open again: run `weft policy set \
+             {policy} --strict`"
         )));
     }
 }
@@ -327,16 +333,12 @@ async fn get(
     id: &str,
     path: &ClusterPath,
     dir: &Path,
-    skip_unreadable: bool,
     pace: &PaceArgs,
     json: bool,
 ) -> Result<(), Failure> {
     let from = Path::new(OsStr::from_bytes(path.as_bytes()));
-    let got = repository
-        .get(id, from, dir, &Arc::new(transfer(pace).skipping_unreadable(skip_unreadable)))
-        .await
-        .doing(format!("get {path}"))?;
-    warn_of_skipped(&got.amended);
+    let got = repository.get(id, from, dir, &Arc::new(transfer(pace))).await.doing(format!("get {path}"))?;
+    warn_of_unapplied(&got.amended);
     for erased in &got.erased {
         output::warning(&Failure::new(format!("{} was erased, and is left out", escape_path(erased))));
     }
