@@ -37,7 +37,11 @@ impl Replicator {
 
         // The transfer may have taken hours. Its difference was checked when it was offered.
         let CommonSnapshot { id, epoch, .. } = transfer.to;
-        Box::pin(self.take_restrictions(target, transfer.volume, epoch, epoch)).await?;
+        match Box::pin(self.take_restrictions(target, transfer.volume, epoch, epoch)).await {
+            // The last copy of a deleted source has the restrictions that came with its offer.
+            Ok(()) | Err(Refusal::NoVolume { .. }) => {}
+            Err(refusal) => return Err(refusal),
+        }
 
         let name = transfer.name.clone().ok_or_else(gone)?;
         let checked = Box::pin(self.mirrors.check_inputs(&self.group, self.volume)).await?;

@@ -11,7 +11,7 @@ use crate::ids::{Epoch, SpaceId, VolumeId};
 use crate::namespace::fail::Fail;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records;
-use crate::namespace::restrictions::{Restriction, RestrictionSummary, page};
+use crate::namespace::restrictions::{Restriction, RestrictionSummary, page, space_of};
 use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
@@ -69,6 +69,10 @@ pub fn changes(
 
 /// All erased directories of a space.
 pub fn erased(view: &dyn View, space: SpaceId) -> Result<Vec<Birth>, ViewError> {
+    if !RestrictionSummary::of(view, space)?.has_erasures {
+        return Ok(Vec::new());
+    }
+
     let mut dirs = Vec::new();
     let mut position = 0;
     loop {
@@ -93,7 +97,8 @@ pub fn check_unrestricted(
 }
 
 fn check(view: &dyn View, volume: VolumeId, from: Epoch, to: Epoch) -> Result<(), Fail> {
-    let space = records::head(view, volume)?.space;
+    // A replica that lags may lack the volume, and must still redirect to its leader.
+    let Some(space) = space_of(view, volume)? else { return Ok(()) };
     if let Some(policy) = RestrictionSummary::of(view, space)?.policies.first() {
         return Err(too_old(&format!("data that inherits policy {policy}")));
     }
