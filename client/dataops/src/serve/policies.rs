@@ -6,6 +6,7 @@ use tokio::sync::watch;
 use weft_client::fs::Fs;
 use weft_client::inheritance::{Governing, Inherited};
 use weft_client::{Ino, Volume};
+use weft_core::governance::hints::Birth;
 
 use super::supervisor::Id;
 use crate::error::{At, Error, Result};
@@ -106,10 +107,18 @@ impl<'a> VersionWatch<'a> {
         !self.governing.attached.is_empty() || !self.governing.strict.is_empty()
     }
 
-    /// Once its directory is gone, only the record tells an erasure from a retirement.
+    /// Once its directory is gone, only its restriction or the record tells an erasure from a retirement.
     pub(super) async fn is_erased(&self, digest: &str) -> Result<bool> {
         if self.governing.is_erased || self.is_at_path {
             return Ok(self.governing.is_erased);
+        }
+
+        // The volume may have been purged, so an error leaves the answer to the record.
+        if let Some((volume, ino)) = &self.place {
+            let dir = Birth { ino: *ino, time: self.id.created };
+            if matches!(volume.is_erased(self.fs.cred(), dir).await, Ok(true)) {
+                return Ok(true);
+            }
         }
         Ok(Erasure::find(self.fs, self.path, self.id.number, Some(digest)).await?.is_some())
     }
