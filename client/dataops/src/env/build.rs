@@ -8,6 +8,7 @@ use tokio::process::Command;
 
 use super::lock::{self, PYTHON_VERSION, Tool};
 use super::{run, start_error, state};
+use crate::cache;
 use crate::error::{At, Error, Result};
 use crate::release::{Details, Releases, Source};
 
@@ -28,7 +29,12 @@ const UV_OVERRIDES: [&str; 12] = [
 ];
 
 /// Builds an environment in `dir`, and returns the variables that activate it.
-pub(super) async fn build(envs: &Releases, details: &Details, dir: &Path) -> Result<BTreeMap<String, String>> {
+pub(super) async fn build(
+    envs: &Releases,
+    details: &Details,
+    dir: &Path,
+    is_private: bool,
+) -> Result<BTreeMap<String, String>> {
     let Details { release, provenance, .. } = details;
     let files = envs.files(release).await?;
     let names: Vec<&str> = files.iter().map(|entry| entry.path.as_str()).collect();
@@ -38,6 +44,9 @@ pub(super) async fn build(envs: &Releases, details: &Details, dir: &Path) -> Res
 
     let source = state::source_of(dir);
     state::remove(&source)?;
+    if is_private {
+        cache::make_private(&source)?;
+    }
     envs.get(release, &source).await?;
 
     let copy = Source::Local(source.clone());

@@ -84,14 +84,20 @@ impl Environment {
             let entry = cache::dir("envs")?.join(cache_key(details));
             let _lock = cache::lock(&entry).await?;
 
+            let is_governed = cache::is_governed(envs.fs(), details.release.directory()).await;
             let name = details.release.to_string();
             let Built { dir, variables, in_use } = match blocking(move || state::find(&entry, &name)).await? {
                 Ok(built) => built,
                 Err(dir) => {
-                    let variables = build::build(envs, details, &dir).await?;
+                    let variables = build::build(envs, details, &dir, is_governed).await?;
                     blocking(move || state::finish(dir, variables)).await?
                 }
             };
+
+            if is_governed {
+                cache::make_private(&dir)?;
+                cache::make_private(&state::source_of(&dir))?;
+            }
             Ok(Environment { venv: Some(dir), variables, in_use: Some(Arc::new(in_use)) })
         })
     }

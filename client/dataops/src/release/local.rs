@@ -94,17 +94,26 @@ impl Releases {
         let suffix = if with_manifest { "" } else { "-data" };
         let dir = cache::dir("releases")?.join(format!("{}{suffix}", &key[..32]));
         let _lock = cache::lock(&dir).await?;
+        let is_governed = cache::is_governed(&self.fs, release.directory()).await;
 
         if dir.exists() {
+            if is_governed {
+                cache::make_private(&dir)?;
+            }
+
             // Python writes bytecode beside the code that it imports.
             let harmless = |found: &Mismatch| found.problem == UNEXPECTED && found.path.contains("__pycache__");
-            if self.verify(release, Some(&dir)).await?.iter().all(harmless) {
+            if !dir.join(partial::NAME).exists() && self.verify(release, Some(&dir)).await?.iter().all(harmless) {
                 let path = release.directory();
                 let version = self.fs.locate(&path).await?;
                 version.volume.report_read(self.fs.cred(), version.found.ino).await;
                 return Ok(dir);
             }
             cache::remove(&dir).await?;
+        }
+
+        if is_governed {
+            cache::make_private(&dir)?;
         }
         self.get_with(release, &dir, with_manifest).await.map(|()| dir)
     }

@@ -1,7 +1,6 @@
 //! A version on this machine: a verified copy, and its environment. It can be started again without the cluster.
 
-use std::fs::{File, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs::File;
 use std::path::Path;
 use std::process::Stdio;
 
@@ -11,7 +10,6 @@ use tokio::process::Command;
 use crate::cache;
 use crate::env::Environment;
 use crate::error::{At, Error, Result, blocking};
-use crate::governance::inspect;
 use crate::release::{Ref, Reference, Releases};
 
 const MLFLOW: &str = "models serve --model-uri {dir} --host 127.0.0.1 --port {port} --env-manager local";
@@ -35,10 +33,8 @@ impl Model {
         let (copy, in_use) = blocking(move || new_copy(&parent)).await?;
         drop(lock);
 
-        // Nodes before feature level 12 name a version's policies only in an inspection.
-        let inspected = inspect(models.fs(), &release.directory()).await;
-        if is_governed || !inspected.is_ok_and(|(_, found)| found.policies.is_empty()) {
-            make_private(copy.path())?;
+        if is_governed || cache::is_governed(models.fs(), release.directory()).await {
+            cache::make_private(copy.path())?;
         }
 
         models.get(&release, copy.path()).await?;
@@ -48,7 +44,7 @@ impl Model {
 
     /// Closes the copy to the other users of this machine.
     pub(super) fn make_private(&self) -> Result<()> {
-        make_private(self.copy.path())
+        cache::make_private(self.copy.path())
     }
 
     /// The command of one replica. Without `words`, it is MLflow's.
@@ -89,10 +85,6 @@ pub(super) async fn sweep() -> Result<()> {
     let parent = cache::dir("serve")?;
     let _lock = cache::lock(&parent).await?;
     blocking(move || remove_abandoned(&parent)).await
-}
-
-fn make_private(dir: &Path) -> Result<()> {
-    std::fs::set_permissions(dir, Permissions::from_mode(0o700)).at(dir)
 }
 
 fn remove_abandoned(parent: &Path) -> Result<()> {
