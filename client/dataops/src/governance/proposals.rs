@@ -75,19 +75,39 @@ impl Proposal {
     /// Approves, denies or withdraws it. An approval first moves the alias, so one that is interrupted stays pending.
     pub async fn decide(&self, fs: &Fs, state: RequestState) -> Result<Proposal> {
         let Request { id, path, .. } = &self.request;
+        let mut moved = None;
         // In any other case the cluster refuses, and says why.
         if state == RequestState::Approved && self.may_decide && self.request.state == RequestState::Pending.name() {
             self.compare(fs).await?;
             // Its author may have withdrawn or replaced it since it was listed.
             let is_open = |now: &Proposal| now.request.id == *id && now.request.state == self.request.state;
             if list(fs).await?.iter().any(is_open) {
-                Releases::at(fs.clone(), path).await?.alias(path, &self.alias, Some(self.version), None).await?;
+                let releases = Releases::at(fs.clone(), path).await?;
+                moved = Some(releases.alias(path, &self.alias, Some(self.version), None).await?);
             }
         }
-        fs.client().govern(Change::DecideProposal { id: *id, state }).await?;
+
+        let decided = fs.client().govern(Change::DecideProposal { id: *id, state }).await;
+        if decided.is_err()
+            && let Some(moved) = moved
+        {
+            Box::pin(self.undo_if_closed(fs, moved.previous)).await?;
+        }
+        decided?;
 
         let found = list(fs).await?.into_iter().find(|proposal| proposal.request.id == *id);
         found.ok_or_else(|| Error::NotFound(format!("proposal {id} was decided, but you no longer see it")))
+    }
+
+    /// Moves the alias back if a withdrawal or a denial has overtaken the approval.
+    async fn undo_if_closed(&self, fs: &Fs, previous: Option<u64>) -> Result<()> {
+        let Request { id, path, .. } = &self.request;
+        let closed = [RequestState::Revoked.name(), RequestState::Denied.name()];
+        let is_closed = list(fs).await?.iter().any(|now| now.request.id == *id && closed.contains(&now.request.state));
+        if is_closed {
+            Releases::at(fs.clone(), path).await?.alias(path, &self.alias, previous, Some(self.version)).await?;
+        }
+        Ok(())
     }
 }
 
