@@ -258,7 +258,9 @@ mod tests {
         for saved in ["name,age\nAnn,34", "celsius,failed\n40,false", "id;Zins\n7;HIGH"] {
             assert!(has_evident_header(saved.as_bytes()), "{saved:?}");
         }
-        for saved in ["Ann,ill\nBob,well", "Ann,Oslo", "Ann,withheld\nBob,35", "x,y,7\n1,2,3", "Ann,1990\nBob,1.5"] {
+        for saved in
+            ["Ann,ill\nBob,well", "Ann,Oslo", "Ann,withheld,refused\nBob,35,7", "x,y,7\n1,2,3", "Ann,1990\nBob,1.5"]
+        {
             assert!(!has_evident_header(saved.as_bytes()), "{saved:?}");
         }
     }

@@ -55,7 +55,13 @@ pub(super) fn is_evident(first: &[String], rows: &[Vec<String>]) -> bool {
             return false;
         }
 
-        if below.is_empty() || below.iter().any(|other| !is_typed(other) && shape(other) == shape(cell)) {
+        // A name or an id above others of its kind is too likely to be a person's.
+        let is_alike = below.iter().any(|other| !is_typed(other) && shape(other) == shape(cell));
+        if is_alike && cell.contains(|it: char| it.is_uppercase() || it.is_numeric()) {
+            return false;
+        }
+
+        if below.is_empty() || is_alike {
             votes -= 1;
         } else if below.iter().all(|other| is_typed(other)) && !cell.contains(|it: char| it.is_ascii_digit()) {
             votes += 1;
