@@ -4,7 +4,6 @@ pub use weft_core::access::guard::{SourceCopies, VersionTrace};
 use weft_core::entry::Cred;
 use weft_core::governance::erasures::Erasure;
 use weft_core::governance::hints::Birth;
-use weft_core::governance::hints::Birth;
 use weft_core::governance::{GovernAnswer, VolumeAsk};
 use weft_core::ids::Ino;
 
@@ -13,16 +12,6 @@ use crate::governance::{is_too_new, unexpected};
 use crate::volume::Volume;
 
 impl Volume {
-    /// Whether a version's directory was erased, under any path or at a mirror's source. False below feature level 12.
-    pub async fn is_erased(&self, cred: &Cred, dir: Birth) -> Result<bool> {
-        match self.ask(cred, VolumeAsk::IsErased(dir)).await {
-            Ok(GovernAnswer::IsErased(is_erased)) => Ok(is_erased),
-            Ok(_) => Err(unexpected()),
-            Err(error) if is_too_new(&error) => Ok(false),
-            Err(error) => Err(error),
-        }
-    }
-
     /// The erased versions that a directory of releases still has, as in a snapshot or after a rollback. Look into the
     /// directory first: this asks only once a reply has shown that the space is guarded or has erasures.
     pub async fn erased_versions(&self, cred: &Cred, dir: Ino) -> Result<Vec<u64>> {

@@ -11,7 +11,6 @@ use weft_core::governance::{Change, GovernAnswer, GovernAsk, VolumeAsk, governs}
 use weft_core::ids::{Ino, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::namespace::labels::Guard;
-use weft_core::namespace::restrictions::{Restriction, space_of};
 use weft_core::namespace::snapshot;
 use weft_core::refusal::Refusal;
 use weft_core::view::{View, ViewError};
@@ -79,13 +78,6 @@ impl Request<'_> {
                 Refusal::check_size("the list of inodes", inos.len() as u64, MAX_INSPECTED as u64)?;
                 let all = |judge: &mut Judge<'_>| inos.iter().map(|ino| judge.governing(epoch, *ino)).collect();
                 group.read(|view| self.judging(view, cred, all)).await.map(GovernAnswer::Governing)
-            }
-            VolumeAsk::IsErased(dir) => {
-                let find = |view: &dyn View| -> Result<bool, ViewError> {
-                    let Some(space) = space_of(view, self.volume)? else { return Ok(false) };
-                    Ok(Restriction::of(view, space, dir)?.is_erased)
-                };
-                group.read(find).await.map(GovernAnswer::IsErased)
             }
             VolumeAsk::Inherit { dir, inherited } => {
                 Box::pin(self.inherit(group, cred, dir, inherited)).await.map(|()| GovernAnswer::Done)

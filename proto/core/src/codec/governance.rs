@@ -142,7 +142,6 @@ code_enum!(VolumeAsk {
     164 => FindHeir { policy, after },
     110 => MovedAliases { former, protections },
     111 => InspectVersions { user, versions },
-    112 => IsErased(dir),
     100 => ReportReads { epoch, reads },
 });
 code_enum!(GovernAnswer {
@@ -178,7 +177,6 @@ code_enum!(GovernAnswer {
     162 => Products { list, next },
     164 => Heir { path, next },
     110 => MovedAliases(all),
-    112 => IsErased(is_erased),
     100 => AuditArchive(archive),
 });
 code_struct!(Governing { attached, inherited, strict, is_erased });

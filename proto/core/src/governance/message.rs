@@ -141,8 +141,6 @@ pub enum VolumeAsk {
     /// `MovedAliases`; see [`crate::access::guard::moved_aliases`]. For nodes and governors. Nodes before feature level
     /// 12 lack it.
     MovedAliases { former: VolumeId, protections: Vec<Protection> },
-    /// `IsErased`, for a directory that may be gone. It needs no permission. Nodes before feature level 12 lack it.
-    IsErased(Birth),
     /// `Inspections`, one for each version in a directory of releases; version 0 is the directory itself. A node names
     /// the `user` whose policies count. Nodes before feature level 12 lack it.
     InspectVersions { user: Option<Box<Principal>>, versions: Vec<(Ino, u64)> },
@@ -222,8 +220,6 @@ pub enum GovernAnswer {
     Volumes(Vec<VolumeId>),
     /// The path of each in its volume, and its change in words.
     MovedAliases(Vec<(String, String)>),
-    /// Whether the volume's space has an erasure of that directory.
-    IsErased(bool),
     /// False if the volume is proven to have none.
     MayHaveDependent(bool),
     /// Their names, sorted.
