@@ -29,8 +29,9 @@ fn guests_and_old_clients_get_no_answer_or_lease_under_a_strict_policy() {
     });
     group.ask(Op::Label { dir: plain, policy: Some("plain".into()), attach: true }).unwrap();
     group.ask(Op::Label { dir: attached, policy: Some("strict".into()), attach: true }).unwrap();
-    let restriction = Restriction::inheriting(vec![Inherited::new("plain", "/input")]);
-    let list = vec![(Birth::from(&group.attr(derived)), restriction)];
+    let inherits =
+        |dir, policy| (Birth::from(&group.attr(dir)), Restriction::inheriting(vec![Inherited::new(policy, "/input")]));
+    let list = [(plain, "plain"), (derived, "strict")].map(|(dir, policy)| inherits(dir, policy)).to_vec();
     group.own(Command::Step(Step::Restrict { volume: VOLUME, list })).reply.unwrap();
 
     let policy = |name: &str| Policy { name: name.into(), read: "p".parse().unwrap(), ..Policy::default() };

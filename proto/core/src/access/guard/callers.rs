@@ -33,9 +33,9 @@ impl<'a> Judge<'a> {
     }
 
     /// The decision that replaces a policy's own, for such a caller.
-    pub(super) fn exclusion(&self, place: &Place, policy: &str) -> Option<Decision<'a>> {
+    pub(super) fn exclusion(&self, policy: &str) -> Option<Decision<'a>> {
         let is_excluded = self.is_old_client && self.is_enforced(policy) || self.subject.cred.is_guest();
-        if !is_excluded || !self.is_strict_at(place, policy) {
+        if !is_excluded || !self.is_strict(policy) {
             return None;
         }
         Some(if self.is_enforced(policy) { Decision::Denied } else { Decision::WouldDeny })
@@ -106,7 +106,7 @@ impl<'a> Judge<'a> {
     /// The first one that is enforced.
     fn strict_policy<'p>(&self, place: &'p Place) -> Option<&'p str> {
         let all = place.deciding(Right::Read);
-        all.into_iter().find(|policy| self.is_strict_at(place, policy) && self.is_enforced(policy))
+        all.into_iter().find(|policy| self.is_strict(policy) && self.is_enforced(policy))
     }
 
     fn is_enforced(&self, policy: &str) -> bool {

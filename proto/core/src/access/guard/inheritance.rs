@@ -34,9 +34,13 @@ impl<'a> Judge<'a> {
         }))
     }
 
-    /// An inherited policy stays strict, also at a site where it never was.
+    pub(super) fn is_strict(&self, policy: &str) -> bool {
+        self.strict.iter().any(|name| name == policy)
+    }
+
+    /// Whether a policy passes on. An inherited one always does, also at a site where it is not strict.
     pub(super) fn is_strict_at(&self, place: &super::Place, policy: &str) -> bool {
-        self.strict.iter().any(|name| name == policy) || place.inherited().any(|name| name == policy)
+        self.is_strict(policy) || place.inherited().any(|name| name == policy)
     }
 
     /// Checks that the caller may let a directory inherit policies: it governs the volume, or it may read under each

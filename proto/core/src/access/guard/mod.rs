@@ -238,7 +238,7 @@ impl<'a> Judge<'a> {
             true => rules.decide(policy, tenant, user, right, now),
             false => self.decide_inherited(policy),
         };
-        place.deciding(right).into_iter().find(|policy| match self.exclusion(place, policy) {
+        place.deciding(right).into_iter().find(|policy| match self.exclusion(policy) {
             Some(decision) => objects(decision),
             None => !gateway && objects(decide(policy)),
         })
