@@ -199,7 +199,8 @@ fn data_is_found_requested_read_and_lost_again_on_record() {
     admin.fails(&format!("weft access approve {id}"), "only the approvers");
     maria.run(&format!("weft access approve {id}"));
     ben.run("weft cat /risk/loans/@gold/a.csv | grep -q SECRET");
-    ben.run("echo m >m; weft model publish m /m --input /risk/loans@gold 2>warnings; test ! -s warnings");
+    ben.run("echo m >m; weft model publish m /m --input /risk/loans@gold 2>warnings");
+    ben.run("grep -q -- --strict warnings; test $(wc -l <warnings) = 1");
     assert!(maria.run("weft lineage /risk/loans@1 --downstream").contains("/m@1"));
     maria.run("weft dataset alias /risk/loans gold --remove; weft dataset publish out /risk/loans");
     user(&admin, "max", "--group risk").run("weft dataset retire /risk/loans@2");

@@ -332,6 +332,15 @@ fn governance(survey: &mut Survey, shell: &Shell) {
         ("policy delete", "risk"),
     ];
     survey.run_all(shell, &commands);
+
+    shell.run(
+        "weft policy create pii --read r:admin --write r:admin --strict; weft policy attach pii /risk/loans
+        weft model publish loans.csv /risk/scores --input /risk/loans@1",
+    );
+    survey.run_all(
+        shell,
+        &[("policy lift", "pii /risk/scores@1 --reason cleared"), ("policy detach", "pii /risk/loans")],
+    );
 }
 
 fn tenants(survey: &mut Survey, shell: &Shell) {
