@@ -20,7 +20,7 @@ fn the_trail_names_exactly_the_readers() {
     let cluster = Cluster::start_secure(1);
     let admin = cluster.shell();
     admin.run(
-        "for name in ada bob cy; do weft user add $name --out $name; done
+        "for name in ada bob cy; do weft user add $name --uids '*' --out $name; done
         weft volume create v; weft volume create open; weft mkdir -m 777 /v/risk
         weft policy create risk --read p --write p; weft policy attach risk /v/risk
         mkdir rows; printf 'id,amount\\n1,2\\n' >rows/all.csv; weft put rows/all.csv /v/risk/old

@@ -3,7 +3,7 @@
 use weft_tests::{Cluster, Shell};
 
 fn user(admin: &Shell, name: &str, options: &str) -> Shell {
-    admin.run(&format!("weft user add {name} {options} --out {name}"));
+    admin.run(&format!("weft user add {name} --uids '*' {options} --out {name}"));
     admin.clone().with("WEFT_CREDENTIAL", admin.directory.join(name))
 }
 

@@ -13,7 +13,7 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
     let cluster = Cluster::start_secure(1);
     let shell = with_repository(cluster.shell(), cluster.directory());
     let back_up = || shell.json("weft backup create $REPO --json")["id"].as_str().unwrap().to_string();
-    shell.run(&format!("{PUBLISH}; weft user add ann --out ann; weft user add bob --out bob; weft backup init $REPO"));
+    shell.run(&format!("{PUBLISH}; weft user add ann --uids '*' --out ann; weft user add bob --uids '*' --out bob; weft backup init $REPO"));
     let older = back_up();
     shell.run("weft dataset erase /v/loans@1 --reason request; weft user revoke bob");
     back_up();
