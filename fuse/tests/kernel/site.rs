@@ -326,6 +326,10 @@ impl Shared {
         own.map(|(_, volume, dir)| convert::inode_ref(*volume, *dir)).collect()
     }
 
+    fn space_of(&self, volume: VolumeId) -> Option<SpaceId> {
+        self.volumes.lock().1.iter().find(|known| known.id == volume).map(|known| known.space)
+    }
+
     fn map(&self) -> ClusterMap {
         let replica = ReplicaId { node: NodeId(1), incarnation: Incarnation(5) };
         let members = vec![PgMember { replica, state: MemberState::Serving }];
@@ -469,13 +473,15 @@ impl meta_server::Meta for Node {
         let envelope = convert::parse_envelope(wire.envelope).map_err(refuse)?;
         let until = Instant::now() + POLL_TIMEOUT;
         loop {
-            let recalled = match wire.locks {
+            let mut recalled = match wire.locks {
                 true => self.0.recalled_locks(envelope.client),
                 false => {
                     drop(self.0.hung.read().await);
                     self.0.recalled(envelope.client)
                 }
             };
+            // A client has one session for each space, and cannot release a lease through another.
+            recalled.retain(|inode| self.0.space_of(VolumeId(inode.volume)) == Some(envelope.space));
             if !recalled.is_empty() || Instant::now() >= until {
                 let reply = pb::RecallsReply { lease_ms: LEASE_MS, recalled, ..pb::RecallsReply::default() };
                 return Ok(Response::new(reply));
