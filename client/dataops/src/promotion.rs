@@ -9,7 +9,7 @@ use weft_client::{Client, Promotion, Snapshot, SwappedSettings, Volume};
 
 use crate::catalog::Catalog;
 use crate::error::Result;
-use crate::governance::tenants;
+use crate::governance::{below, tenants};
 
 const ALIASES_UNKNOWN: &str = "protected aliases may have moved";
 const QUOTAS_KEPT: &str = "the new contents exceed the previous quota, so they keep their own";
@@ -35,6 +35,7 @@ impl Promoted {
 /// As [`Client::begin_promotion`].
 pub async fn promote(fs: &Fs, volume: &Volume, name: &str, held: HeldReleases) -> Result<Promoted> {
     let former = fs.client().volume(name).await?;
+    Box::pin(below::check_swap(fs, volume, &former)).await?;
     let promotion = fs.client().begin_promotion(volume, name, held).await?;
 
     let mut notes = Vec::new();

@@ -20,6 +20,11 @@ fn a_strict_policy_governs_the_volumes_below_it() {
         admin.run(&format!("weft ls /{volume}2"));
         intern.fails(&format!("weft ls /{volume}2"), "denied");
     }
+
+    admin.run("weft volume create base; weft snapshot create base@s");
+    admin.run("weft volume clone base@s inside --at /risk/inside; weft volume clone base@s outside");
+    admin.fails("weft volume promote outside --as inside", "attach the policy");
+    admin.run("weft policy attach risk /outside; weft volume promote outside --as inside");
 }
 
 #[test]

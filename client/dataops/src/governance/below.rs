@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use weft_client::fs::Fs;
+use weft_client::{Ino, Volume};
 
 use super::inheritance::governing;
 use super::junctions;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::path;
 
 /// Attaches a policy to the root of each volume below it, nested ones too. Returns their paths, sorted, including those
@@ -37,6 +38,30 @@ pub async fn warning(fs: &Fs, at: &str) -> Result<Option<String>> {
 
     let own = governing(fs, &at).await?.attached;
     Ok(above.iter().find(|policy| !own.contains(policy)).map(|policy| not_covered(&at, policy)))
+}
+
+/// Refuses to swap two volumes unless their roots have the same strict policies. What is written to a governed path
+/// would otherwise be open until a leader's search finds the new volume there.
+pub(crate) async fn check_swap(fs: &Fs, one: &Volume, other: &Volume) -> Result<()> {
+    if one.info().space != other.info().space || fs.client().strict_policies().await?.is_empty() {
+        return Ok(());
+    }
+
+    let first = strict_at_root(fs, one).await?;
+    let second = strict_at_root(fs, other).await?;
+    let Some(policy) = first.symmetric_difference(&second).next() else { return Ok(()) };
+
+    let (governed, open) = if first.contains(policy) { (one, other) } else { (other, one) };
+    Err(Error::Conflict(format!(
+        "volume {} is under the strict policy {policy}, and {} would take its place: attach the policy to that first",
+        governed.info().name,
+        open.info().name
+    )))
+}
+
+async fn strict_at_root(fs: &Fs, volume: &Volume) -> Result<BTreeSet<String>> {
+    let found = volume.governing(fs.cred(), &[Ino::ROOT]).await?;
+    Ok(found.into_iter().flatten().flat_map(|governing| governing.strict).collect())
 }
 
 pub(super) fn not_covered(at: &str, policy: &str) -> String {
