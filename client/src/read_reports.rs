@@ -1,9 +1,8 @@
 //! Reports reads to the audit trail, from feature level 12 on. Only the client knows them: it fetches files ahead, and
 //! serves them from its caches.
 //!
-//! The first reads of each minute are reported before they return, so that a short process that is killed hides none.
-//! The others are batched. A report stays queued until a leader has it, and a long queue slows reads down. No read
-//! fails for its report, and a circuit breaker ends all waiting for the minute once a report has failed.
+//! Invariant: a read returns only once a leader has acknowledged a read of its directory in this minute. A process that
+//! is killed can thus lose the names of further files, which are batched, but not that it was a reader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -24,14 +23,12 @@ use crate::origins::tag_in;
 use crate::retry::Retry;
 use crate::volume::Volume;
 
-/// The reads in a minute that wait for their report.
+/// The first reads of a minute all wait for their report, so that a short process names each of its files.
 const MAX_PROMPT: usize = 64;
-/// The longest wait of one read. Once those of a minute add up to this, only backpressure causes more.
-const MAX_WAIT: Duration = Duration::from_secs(1);
+/// That ends early once the waits add up to this.
+const MAX_PROMPT_WAIT: Duration = Duration::from_secs(1);
 /// From this length of a queue on, readers send its batches themselves.
 const BACKPRESSURE_LEN: usize = 16 << 10;
-/// The reads that all queues hold. Without a leader, only cached files add to them.
-const MAX_QUEUED: usize = 1 << 20;
 const INTERVAL: Duration = Duration::from_millis(250);
 const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKOFF: Duration = Duration::from_secs(5);
@@ -56,54 +53,49 @@ pub(crate) struct ReadReports(Mutex<State>);
 struct State {
     /// None is empty.
     queues: BTreeMap<Scope, BTreeSet<Read>>,
-    /// The sum of their lengths.
-    len: usize,
     minute: Minute,
 }
 
 #[derive(Default)]
 struct Minute {
     number: i64,
-    /// The reads that have waited for their own report.
+    /// The directories with an acknowledged read.
+    directories: BTreeSet<(Scope, Ino)>,
+    /// The first acknowledged reads.
     prompt: BTreeSet<(Scope, Read)>,
     waited: Duration,
-    has_failed: bool,
-    has_dropped: bool,
 }
 
 impl ReadReports {
-    /// Queues a read, and returns the reports that it waits for.
-    fn push(&self, scope: Scope, read: Read, number: i64) -> Vec<Read> {
+    /// Returns the report that a read must wait for, or else queues it. A read that fails is thus never sent later.
+    fn admit(&self, scope: Scope, read: Read, number: i64) -> Option<Vec<Read>> {
         let mut state = self.0.lock();
-        let State { queues, len, minute } = &mut *state;
+        let State { queues, minute } = &mut *state;
         if minute.number != number {
             *minute = Minute { number, ..Minute::default() };
         }
 
-        if *len >= MAX_QUEUED {
-            if !std::mem::replace(&mut minute.has_dropped, true) {
-                tracing::error!("reads are missing from the audit trail: the cluster takes no reports");
-            }
-            return Vec::new();
+        let is_early = minute.waited < MAX_PROMPT_WAIT && minute.prompt.len() < MAX_PROMPT;
+        if !minute.directories.contains(&(scope, read.0)) || is_early && !minute.prompt.contains(&(scope, read)) {
+            return Some(vec![read]);
         }
-        let queue = queues.entry(scope).or_default();
-        *len += usize::from(queue.insert(read));
 
-        if minute.has_failed {
-            return Vec::new();
-        }
+        let queue = queues.entry(scope).or_default();
         if queue.len() >= BACKPRESSURE_LEN {
             // The background task starts at the other end.
-            return queue.iter().rev().take(MAX_BATCH).copied().collect();
+            return Some(queue.iter().rev().take(MAX_BATCH - 1).copied().chain([read]).collect());
         }
-        let may_wait = minute.waited < MAX_WAIT && minute.prompt.len() < MAX_PROMPT;
-        if may_wait && minute.prompt.insert((scope, read)) { vec![read] } else { Vec::new() }
+        queue.insert(read);
+        None
     }
 
-    fn note_wait(&self, waited: Duration, has_arrived: bool) {
-        let mut state = self.0.lock();
-        state.minute.waited += waited;
-        state.minute.has_failed |= !has_arrived;
+    fn acknowledge(&self, scope: Scope, read: Read, waited: Duration) {
+        let minute = &mut self.0.lock().minute;
+        minute.waited += waited;
+        minute.directories.insert((scope, read.0));
+        if minute.prompt.len() < MAX_PROMPT {
+            minute.prompt.insert((scope, read));
+        }
     }
 
     fn peek(&self, scope: Scope) -> Vec<Read> {
@@ -111,11 +103,10 @@ impl ReadReports {
     }
 
     fn remove(&self, scope: Scope, reads: &[Read]) {
-        let mut state = self.0.lock();
-        let State { queues, len, .. } = &mut *state;
+        let queues = &mut self.0.lock().queues;
         let Some(queue) = queues.get_mut(&scope) else { return };
         for read in reads {
-            *len -= usize::from(queue.remove(read));
+            queue.remove(read);
         }
         if queue.is_empty() {
             queues.remove(&scope);
@@ -124,30 +115,31 @@ impl ReadReports {
 }
 
 impl Volume {
-    /// Tells the audit trail that the caller got the contents of a file, or of files below a directory, from a copy or
+    /// Tells the audit trail that the caller gets the contents of a file, or of files below a directory, from a copy or
     /// a cache. It is recorded if that is governed or released. [`crate::File`] reports its reads itself.
-    pub async fn report_read(&self, cred: &Cred, ino: Ino) {
-        self.report_read_in(cred, ino, ino).await;
+    ///
+    /// # Errors
+    /// No leader has taken the report. The contents must then not be handed out.
+    pub async fn report_read(&self, cred: &Cred, ino: Ino) -> Result<()> {
+        self.report_read_in(cred, ino, ino).await
     }
 
-    pub(crate) fn report_read_in<'a>(&'a self, cred: &'a Cred, dir: Ino, ino: Ino) -> BoxFuture<'a, ()> {
+    pub(crate) fn report_read_in<'a>(&'a self, cred: &'a Cred, dir: Ino, ino: Ino) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let shared = &self.client.shared;
             if !shared.servers.reports_reads() || !self.client.is_authenticated() {
-                return;
+                return Ok(());
             }
 
             let epoch = (!self.is_live()).then(|| self.epoch());
             let scope = Scope { group: self.info.group, volume: self.info.id, epoch, tag: tag_in(cred.pid) };
-            let awaited = shared.read_reports.push(scope, (dir, ino), shared.parts.clock.now().secs / 60);
-            if awaited.is_empty() {
-                return;
-            }
+            let minute = shared.parts.clock.now().secs / 60;
+            let Some(awaited) = shared.read_reports.admit(scope, (dir, ino), minute) else { return Ok(()) };
 
-            // After a failure they are still queued.
             let started = Instant::now();
-            let sent = timeout(MAX_WAIT, send(shared, scope, &awaited)).await;
-            shared.read_reports.note_wait(started.elapsed(), matches!(sent, Ok(Ok(()))));
+            send(shared, scope, &awaited).await?;
+            shared.read_reports.acknowledge(scope, (dir, ino), started.elapsed());
+            Ok(())
         })
     }
 }
@@ -204,21 +196,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_stop_waiting_for_a_slow_or_absent_leader() {
+    fn reads_wait_until_their_directory_is_acknowledged() {
         let reports = ReadReports::default();
         let scope = Scope { group: GroupId(1), volume: VolumeId(1), epoch: None, tag: 0 };
-        let awaited = |ino: usize, minute: i64| reports.push(scope, (Ino::ROOT, Ino(ino as u64)), minute).len();
+        let awaited = |dir: u64, ino: usize, minute: i64| {
+            reports.admit(scope, (Ino(dir), Ino(ino as u64)), minute).map_or(0, |reads| reads.len())
+        };
 
-        assert_eq!(awaited(0, 0), 1);
-        reports.note_wait(MAX_WAIT, true);
-        assert_eq!(awaited(1, 0), 0);
-        assert_eq!(awaited(1, 1), 1);
+        assert_eq!([awaited(1, 0, 0), awaited(1, 0, 0)], [1, 1]);
+        assert!(reports.peek(scope).is_empty());
 
-        reports.note_wait(Duration::ZERO, false);
-        assert!((0..BACKPRESSURE_LEN).all(|ino| awaited(ino, 1) == 0));
-        assert_eq!(awaited(0, 2), MAX_BATCH);
-
-        reports.remove(scope, &reports.peek(scope));
-        assert_eq!(reports.0.lock().len, 0);
+        reports.acknowledge(scope, (Ino(1), Ino(0)), MAX_PROMPT_WAIT);
+        assert!((0..BACKPRESSURE_LEN).all(|ino| awaited(1, ino, 0) == 0));
+        assert_eq!([awaited(1, 0, 0), awaited(2, 0, 0), awaited(1, 0, 1)], [MAX_BATCH, 1, 1]);
     }
 }

@@ -383,11 +383,7 @@ impl Volume {
 
         let op = Op::CopyRange { source_volume: self.info.id, source, source_offset, target, target_offset, len };
         match target_volume.apply(cred, op).await? {
-            Outcome::Copied { len, attr } => {
-                let attr = target_volume.merged(attr);
-                self.report_read(cred, source).await;
-                Ok((len, attr))
-            }
+            Outcome::Copied { len, attr } => Ok((len, target_volume.merged(attr))),
             _ => Err(Error::unexpected("copy_range")),
         }
     }

@@ -100,7 +100,7 @@ impl Dir {
         }
     }
 
-    /// For a search, which reports only its results to the audit trail as read.
+    /// For metadata, and for a search, which reports only its results to the audit trail as read.
     pub(crate) fn unreported(&self) -> Dir {
         Dir { reports_reads: false, ..self.clone() }
     }

@@ -14,12 +14,12 @@ const PERIOD_S: i64 = 10;
 
 impl File {
     /// As [`crate::Volume::report_read`], for a caller that serves this file from a cache of its own.
-    pub async fn report_read(&self) {
+    pub async fn report_read(&self) -> Result<()> {
         let handle = &self.handle;
         let shared = &handle.volume.client.shared;
         let period = shared.parts.clock.now().secs / PERIOD_S;
         if !handle.read || handle.audited_period.load(Ordering::Relaxed) == period {
-            return;
+            return Ok(());
         }
 
         let (dir, may_be_released) = match self.cached_attr() {
@@ -27,9 +27,10 @@ impl File {
             None => (self.ino(), true),
         };
         if may_be_released || shared.servers.is_guarded(handle.volume.info.space) {
-            handle.volume.report_read_in(&handle.cred, dir, self.ino()).await;
+            handle.volume.report_read_in(&handle.cred, dir, self.ino()).await?;
         }
         handle.audited_period.store(period, Ordering::Relaxed);
+        Ok(())
     }
 
     /// As [`File::read_at`], for Weft's own metadata, such as a schema. The audit trail has only the `open`.

@@ -255,7 +255,7 @@ impl File {
     pub async fn read_parts(&self, offset: u64, len: usize) -> Result<Vec<Bytes>> {
         let parts = self.read_unreported(offset, len).await?;
         if !parts.is_empty() {
-            self.report_read().await;
+            self.report_read().await?;
         }
         Ok(parts)
     }

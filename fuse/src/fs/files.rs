@@ -65,7 +65,7 @@ impl State {
 
         // The kernel does not report reads from its page cache, so for the audit trail the open counts as one.
         if self.inodes.had_pages(node) {
-            file.report_read().await;
+            file.report_read().await?;
         }
 
         let attr = file.cached_attr().ok_or(Errno(libc::EIO))?;

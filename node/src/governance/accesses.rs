@@ -7,7 +7,7 @@ use weft_core::access::guard::{Judge, Note, ReadFacts, Target};
 use weft_core::entry::Cred;
 use weft_core::governance::Right;
 use weft_core::governance::audit::{MAX_BATCH, action};
-use weft_core::ids::{Epoch, Ino};
+use weft_core::ids::{Epoch, Ino, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::name::Name;
 use weft_core::namespace::op::{Op, WriteBackItem};
@@ -19,6 +19,25 @@ use weft_core::view::ViewError;
 use super::Request;
 use super::window::{Access, fingerprint};
 use crate::meta::Group;
+
+/// The file that a server-side copy reads.
+pub(crate) struct CopySource {
+    volume: VolumeId,
+    epoch: Option<Epoch>,
+    ino: Ino,
+}
+
+impl CopySource {
+    pub(crate) fn of(volume: VolumeId, op: &Op) -> Option<CopySource> {
+        match *op {
+            Op::CopyRange { source_volume, source, .. } => {
+                Some(CopySource { volume: source_volume, epoch: None, ino: source })
+            }
+            Op::CopyFromSnapshot { epoch, source, .. } => Some(CopySource { volume, epoch: Some(epoch), ino: source }),
+            _ => None,
+        }
+    }
+}
 
 impl Request<'_> {
     /// Records reads, each of an inode in a directory.
@@ -37,7 +56,24 @@ impl Request<'_> {
         };
         let notes = group.read(|view| self.judging(view, cred, all)).await?;
         notes.iter().flatten().for_each(|note| self.note(group, note));
+        self.enforcer.reporter.flush_readers().await;
         Ok(())
+    }
+
+    /// Records a finished copy as a read of its source. Its client might not live to report that.
+    pub(crate) async fn record_copy(&self, group: &Group, copied: CopySource) {
+        if !self.reports_reads || self.user.name.is_empty() {
+            return;
+        }
+
+        let CopySource { volume, epoch, ino } = copied;
+        let source = self.for_volume(volume);
+        match group.read_local(|view| source.judging(view, &Cred::root(), |judge| judge.reported_read(epoch, ino, ino)))
+        {
+            Ok(note) => note.iter().for_each(|note| source.note(group, note)),
+            Err(refusal) => tracing::error!(%refusal, "a copy is missing from the audit trail"),
+        }
+        self.enforcer.reporter.flush_readers().await;
     }
 
     /// An extent map may be fetched ahead or for a `HEAD`, so it counts as a read only if the client reports none.

@@ -33,6 +33,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use weft_core::governance::Rules;
 
+pub(crate) use accesses::CopySource;
 pub(crate) use aliases::protections;
 pub(crate) use attach::rebind;
 pub(crate) use dependents::{remote_dependents, revise_dependents};

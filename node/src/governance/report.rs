@@ -24,6 +24,10 @@ pub(super) struct Reporter {
     window: Mutex<Window>,
     queue: Mutex<VecDeque<Event>>,
     sending: tokio::sync::Mutex<()>,
+    /// How many events have left the queue. It changes under the queue's lock.
+    sent: AtomicU64,
+    /// The value of `sent` from which the trail has every reader.
+    readers_end: AtomicU64,
     /// The dropped events that the trail does not mention yet.
     dropped: AtomicU64,
     /// A flush has sent nothing, and no batch has arrived since.
@@ -37,6 +41,8 @@ impl Reporter {
             window: Mutex::default(),
             queue: Mutex::default(),
             sending: tokio::sync::Mutex::default(),
+            sent: AtomicU64::new(0),
+            readers_end: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
             is_stalled: AtomicBool::new(false),
         }
@@ -50,8 +56,24 @@ impl Reporter {
 
     /// Records an access that was admitted.
     pub(super) fn list(&self, access: &Access, event: Event) {
-        self.window.lock().listed(access, &event);
+        let is_new_reader = self.window.lock().listed(access, &event);
         self.push(event);
+        if is_new_reader {
+            self.readers_end.fetch_max(self.end(), Ordering::Relaxed);
+        }
+    }
+
+    /// The value of `sent` once all that is queued now has been sent.
+    fn end(&self) -> u64 {
+        let queue = self.queue.lock();
+        self.sent.load(Ordering::Relaxed) + queue.len() as u64
+    }
+
+    /// Waits until the first read in each directory is replicated, unless the system group is down.
+    pub(super) async fn flush_readers(&self) {
+        if !self.is_stalled.load(Ordering::Relaxed) {
+            Box::pin(self.flush_until(self.readers_end.load(Ordering::Relaxed))).await;
+        }
     }
 
     /// Ends the window if it is over, and records its counts.
@@ -89,26 +111,37 @@ impl Reporter {
 
     /// Sends the queued events. Those that cannot be sent in time stay queued, and may then be recorded twice.
     pub(super) async fn flush(&self) {
-        let mut has_sent = false;
+        self.flush_until(self.end()).await;
+    }
+
+    async fn flush_until(&self, end: u64) {
+        let before = self.sent.load(Ordering::Relaxed);
+        if before >= end {
+            return;
+        }
+
         let send_all = async {
             let _alone = self.sending.lock().await;
-            loop {
+            while self.sent.load(Ordering::Relaxed) < end {
                 let batch: Vec<_> = self.queue.lock().iter().take(MAX_BATCH).cloned().collect();
                 let count = batch.len();
-                if count == 0 {
-                    return Ok::<_, Refusal>(());
-                }
                 self.change(Change::Record(batch)).await?;
-                self.queue.lock().drain(..count);
-                self.is_stalled.store(false, Ordering::Relaxed);
-                has_sent = true;
+                self.dequeue(count);
             }
+            Ok::<_, Refusal>(())
         };
         let sent = tokio::time::timeout(SEND_TIMEOUT, send_all).await;
         if let failed @ (Err(_) | Ok(Err(_))) = sent {
-            self.is_stalled.store(!has_sent, Ordering::Relaxed);
+            self.is_stalled.store(self.sent.load(Ordering::Relaxed) == before, Ordering::Relaxed);
             tracing::debug!(?failed, "failed to send audit events");
         }
+    }
+
+    fn dequeue(&self, count: usize) {
+        let mut queue = self.queue.lock();
+        queue.drain(..count);
+        self.sent.fetch_add(count as u64, Ordering::Relaxed);
+        self.is_stalled.store(false, Ordering::Relaxed);
     }
 
     /// Makes a change in the system group, as this node.

@@ -73,14 +73,12 @@ impl Window {
         is_listed
     }
 
-    /// Keeps a listed event as the pattern of its count.
-    pub(super) fn listed(&mut self, access: &Access, event: &Event) {
-        if let Some(seen) = self.streams.get_mut(&access.stream)
-            && let Some(tally) = seen.tallies.get_mut(&access.directory)
-        {
-            tally.last_listed = Some(event.clone());
-            tally.depth = access.depth;
-        }
+    /// Keeps a listed event as the pattern of its count. Returns whether it is the first read in its directory.
+    pub(super) fn listed(&mut self, access: &Access, event: &Event) -> bool {
+        let seen = self.streams.entry(access.stream.clone()).or_default();
+        let tally = seen.tallies.entry(access.directory).or_default();
+        tally.depth = access.depth;
+        tally.last_listed.replace(event.clone()).is_none() && access.directory.is_some()
     }
 
     /// Begins a new window if this one is over, and returns an event for each of its counts.

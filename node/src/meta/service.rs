@@ -309,6 +309,7 @@ impl MetaService {
         let by = caller.cred.principal;
         let follows = followed(&parsed.op);
         let target = guard::target_of(Err(&parsed.op));
+        let copied = governance::CopySource::of(parsed.volume, &parsed.op);
         let published = events.iter().find_map(|event| governance::published(event, &parsed.op));
         group.activity().note_mutation(&parsed.op);
         let leasing = parsed.op.asks_for_leases().then(|| Box::new((caller.clone(), parsed.op.clone())));
@@ -325,6 +326,9 @@ impl MetaService {
                 outcome = outcome.and_then(|granted| request.confirm_leases(&group, &caller, op, granted));
             }
             request.audit(&group, &notes, target, outcome.as_ref().err());
+            if let Some(copied) = copied.filter(|_| outcome.is_ok()) {
+                Box::pin(request.record_copy(&group, copied)).await;
+            }
             if let Some((ledger, version)) = published.filter(|_| outcome.is_ok()) {
                 Box::pin(request.note_version(&group, ledger, version)).await;
             }

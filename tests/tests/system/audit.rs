@@ -38,6 +38,18 @@ fn the_trail_names_exactly_the_readers() {
     assert_eq!(users(&admin, "read", "/v/risk/loans"), ["ada", "bob"]);
     assert_eq!(users(&admin, "read", "/open/loans"), ["ada"]);
 
+    // The closed pipe ends the process in its last file, after the reads that are reported one by one.
+    admin.run(
+        "mkdir many last; for n in $(seq 70); do echo $n >many/$n; done; seq 100000 >last/big
+        weft put -r many /v/risk/many; weft put -r last /v/risk/last; weft put many/1 /v/risk/last/other
+        weft --credential cy cat $(seq -f /v/risk/many/%g 70) /v/risk/last/big | head -n 71",
+    );
+    wait_for("the reader", || users(&admin, "read", "/v/risk/last") == ["cy"]);
+    for (path, warns) in [("last/other", true), ("last/big", false), ("last", false)] {
+        let said = admin.run(&format!("weft audit --path /v/risk/{path} 2>&1"));
+        assert_eq!(said.contains("further readers"), warns, "{said}");
+    }
+
     admin.fails("weft --credential cy audit --archive --retention 1d", "only a governor");
     assert_eq!(admin.json("weft audit --archive --retention 1d --json")["retention_s"], 86_400);
 }

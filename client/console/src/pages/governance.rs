@@ -200,7 +200,7 @@ pub(crate) async fn audit(
     let since = (hours > 0).then(|| Duration::from_secs(u64::from(hours) * 3600));
     let filter =
         audit::Filter { user: filled(&user), path: filled(&path), since, denied, limit: Some(paging.needed()) };
-    let mut records = audit::read_traced(&fs, &filter).await?;
+    let audit::Findings { mut records, may_miss_readers, .. } = audit::search(&fs, &filter).await?;
     records.reverse();
 
     let rows = html! {
@@ -230,6 +230,7 @@ pub(crate) async fn audit(
         @if records.iter().any(|traced| filter.is_unsure_of(&traced.record)) {
             p.muted { "Records at VOLUME:/path may be outside that path: their volume's junction is not known to you." }
         }
+        @if may_miss_readers { p.muted { "Note: " (audit::MAY_MISS_READERS) "." } }
         @if records.is_empty() {
             (empty("No record matches. Accesses are recorded in governed data and releases.", "weft policy attach NAME PATH"))
         }

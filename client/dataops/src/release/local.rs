@@ -106,7 +106,7 @@ impl Releases {
             if !dir.join(partial::NAME).exists() && self.verify(release, Some(&dir)).await?.iter().all(harmless) {
                 let path = release.directory();
                 let version = self.fs.locate(&path).await?;
-                version.volume.report_read(self.fs.cred(), version.found.ino).await;
+                version.volume.report_read(self.fs.cred(), version.found.ino).await.at(&path)?;
                 return Ok(dir);
             }
             cache::remove(&dir).await?;

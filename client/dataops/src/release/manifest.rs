@@ -304,9 +304,9 @@ impl Info {
     /// Reads an open manifest. Errors name `path`.
     pub(super) async fn read_file(file: &weft_client::File, path: &str) -> Result<(Info, Provenance)> {
         const USUAL_BYTES: usize = 16 << 10;
-        let mut bytes = file.read_at(0, USUAL_BYTES).await.at(path)?;
+        let mut bytes = file.read_metadata_at(0, USUAL_BYTES).await.at(path)?;
         if bytes.len() == USUAL_BYTES && files_at(&bytes).is_none() {
-            bytes = file.read_at(0, MAX_INFO_BYTES + USUAL_BYTES).await.at(path)?;
+            bytes = file.read_metadata_at(0, MAX_INFO_BYTES + USUAL_BYTES).await.at(path)?;
         }
 
         let info = Info::decode(&bytes).map_err(|why| undecodable(path, &bytes, &why))?;

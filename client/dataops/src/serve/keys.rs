@@ -94,7 +94,7 @@ impl Keys {
         }
 
         let asked = Instant::now();
-        match timeout(CHECK_TIMEOUT, self.open_as(&who.caller.fs, pool)).await {
+        match timeout(CHECK_TIMEOUT, Box::pin(self.read_as(&who.caller.fs, pool))).await {
             Ok(Ok(true)) => {}
             Ok(Ok(false)) => return Err(Rejection::Replaced),
             Ok(Err(error)) if error.refusal().is_some() || error.is_gone() => {
@@ -107,6 +107,22 @@ impl Keys {
         allowed.retain(|_, asked| asked.elapsed() < RIGHT_TTL);
         allowed.insert(entry, asked);
         Ok(())
+    }
+
+    /// Answers can reveal a model's contents, so the audit trail has a caller as a reader of the version or, once that
+    /// is retired, of its path.
+    async fn read_as(&self, fs: &Fs, pool: &Pool) -> Result<bool> {
+        if !self.open_as(fs, pool).await? {
+            return Ok(false);
+        }
+
+        let version = optional(fs.locate(join(&self.path, pool.id.number)).await)?;
+        let read = match version.filter(|dir| dir.found.btime == pool.id.created) {
+            Some(version) => version,
+            None => fs.locate(&self.path).await?,
+        };
+        read.volume.report_read(fs.cred(), read.found.ino).await?;
+        Ok(true)
     }
 
     /// The servers decide, and audit it. For a version that was retired while it serves, the right to its path counts,

@@ -286,6 +286,8 @@ fn check_location(uri: &str) -> Result<String> {
 }
 
 pub(super) async fn read(dir: &Dir, id: ExperimentId) -> Result<Experiment> {
+    // Like a manifest, it describes the data and holds none.
+    let dir = &dir.unreported();
     let (stored, active) = tokio::try_join!(dir.read::<Experiment>(DOCUMENT), dir.entry(ACTIVE))?;
     let stored = stored.ok_or_else(|| no_such("experiment", id))?;
     check_format(dir, stored.format)?;

@@ -177,7 +177,7 @@ impl Tracking {
         let Some((log, attr)) = dir.open_file(LOG).await? else { return Ok(vec![Arc::default(); keys.len()]) };
         // A client asks for a long history in pages.
         if let Some(all) = keys.iter().map(|key| self.cache.get(&attr, key)).collect() {
-            log.report_read().await;
+            log.report_read().await?;
             return Ok(all);
         }
 
@@ -321,6 +321,7 @@ impl Plan {
         let mut checks = checks.buffered(CONCURRENCY);
 
         let mut readable = Vec::new();
+        let mut files = Vec::new();
         while let Some(checked) = checks.try_next().await? {
             let Some((found, file)) = checked else { continue };
             readable.push(found);
@@ -328,8 +329,12 @@ impl Plan {
             if readable.len() > self.limit {
                 break;
             }
-            file.report_read().await;
+            files.push(file);
         }
+        drop(checks);
+
+        let reports = stream::iter(files).map(|file: File| async move { file.report_read().await });
+        reports.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
 
         let Page { items, next } = self.page(readable);
         Ok(Page { items: items.into_iter().map(|(item, _)| item).collect(), next })

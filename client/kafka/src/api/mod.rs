@@ -221,7 +221,7 @@ impl Context {
         }
 
         let dir = Dir::open(&user.fs, &self.broker.topics.path(name)).await?;
-        dir.volume.report_read(&dir.cred, dir.ino()).await;
+        dir.volume.report_read(&dir.cred, dir.ino()).await?;
         self.peer.reads.lock().insert(name.into(), now);
         Ok(())
     }

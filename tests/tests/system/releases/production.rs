@@ -100,6 +100,7 @@ fn callers_need_a_key_and_the_right_to_read_over_a_renewed_certificate() {
 
     wait_for("an answer", || call(&format!("--tls-max 1.2 -H 'Authorization: Bearer {ada}'")) == "200");
     assert!(shell.run("cat answer").ends_with(" ada None"));
+    wait_for("the caller's record", || shell.run("weft audit --path /v/m/1 --user ada").contains(" read "));
     for (options, status) in
         [("-H 'Weft-User: ada'".into(), "401"), (format!("-u {ada}x"), "401"), (format!("-u {ben}"), "403")]
     {

@@ -37,7 +37,10 @@ pub(crate) async fn run(fs: &Fs, args: AuditArgs) -> Result<(), Failure> {
         return stream(fs, &filter, cursor.unwrap_or_default(), follow, json).await;
     }
 
-    let records = audit::read_traced(fs, &filter).await.doing(DOING)?;
+    let audit::Findings { records, may_miss_readers, .. } = audit::search(fs, &filter).await.doing(DOING)?;
+    if may_miss_readers {
+        output::warning(&Failure::new(audit::MAY_MISS_READERS));
+    }
     if records.iter().any(|each| filter.is_unsure_of(&each.record)) {
         output::warning(&Failure::new(UNSURE));
     }
@@ -83,11 +86,16 @@ async fn show_archive(
 async fn stream(fs: &Fs, filter: &Filter, cursor: Cursor, waits: bool, json: bool) -> Result<(), Failure> {
     let mut follower = Follower::new(fs.clone(), filter, cursor).doing(DOING)?;
     let mut has_warned = false;
+    let mut has_warned_of_readers = false;
     loop {
         let records = follower.next_records().await.doing(DOING)?;
         if !has_warned && records.iter().any(|each| filter.is_unsure_of(&each.record)) {
             output::warning(&Failure::new(UNSURE));
             has_warned = true;
+        }
+        if !has_warned_of_readers && records.is_empty() && follower.may_miss_readers() {
+            output::warning(&Failure::new(audit::MAY_MISS_READERS));
+            has_warned_of_readers = true;
         }
 
         for each in &records {

@@ -85,6 +85,11 @@ impl Follower {
         }
     }
 
+    /// As [`super::Findings::may_miss_readers`], for the records so far.
+    pub fn may_miss_readers(&self) -> bool {
+        self.selector.unnamed.may_exist()
+    }
+
     /// Afterwards a ring is empty only if it has no more events for this user.
     async fn fetch(&mut self) -> Result<()> {
         for (ring, changes) in self.rings.iter_mut().zip([false, true]) {

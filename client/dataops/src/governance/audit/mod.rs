@@ -2,6 +2,7 @@
 
 mod follow;
 mod merge;
+mod unnamed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,10 +13,15 @@ use weft_client::fs::Fs;
 use weft_client::governance::{Event, action};
 
 pub use self::follow::{Cursor, Followed, Follower};
+use self::unnamed::UnnamedReads;
 use super::time;
 use crate::error::Result;
 use crate::locate::{Outage, Route, VolumePaths, find_paths};
 use crate::path;
+
+/// The warning for [`Findings::may_miss_readers`].
+pub const MAY_MISS_READERS: &str = "this path may have further readers, since the trail does not name every file: \
+    for a file, search its directory, and for a part of a release, its version";
 
 /// Which records to return. All conditions must hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,6 +55,16 @@ pub struct Record {
     pub path: String,
     /// The rest, in words.
     pub detail: String,
+}
+
+/// The result of a [`search`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Findings {
+    /// Oldest first.
+    pub records: Vec<Traced>,
+    /// Further users have read in the directory or version that contains the filter's path, and may have read that too.
+    pub may_miss_readers: bool,
 }
 
 /// A record with its origin.
@@ -105,11 +121,11 @@ impl Filter {
 
 /// The records that the caller may see, oldest first: its own, or all of the tenants that it governs.
 pub async fn read(fs: &Fs, filter: &Filter) -> Result<Vec<Record>> {
-    Ok(read_traced(fs, filter).await?.into_iter().map(|traced| traced.record).collect())
+    Ok(search(fs, filter).await?.records.into_iter().map(|traced| traced.record).collect())
 }
 
 /// As [`read`], with each record's origin.
-pub async fn read_traced(fs: &Fs, filter: &Filter) -> Result<Vec<Traced>> {
+pub async fn search(fs: &Fs, filter: &Filter) -> Result<Findings> {
     let mut selector = Selector::new(filter)?;
     let limit = filter.limit.unwrap_or(usize::MAX);
 
@@ -117,7 +133,8 @@ pub async fn read_traced(fs: &Fs, filter: &Filter) -> Result<Vec<Traced>> {
     let changes = if filter.denied { Vec::new() } else { selector.newest(fs, true, limit).await? };
 
     let mut found = merge::merge(accesses, changes);
-    Ok(found.split_off(found.len().saturating_sub(limit)).into_iter().map(trace).collect())
+    let records = found.split_off(found.len().saturating_sub(limit)).into_iter().map(trace).collect();
+    Ok(Findings { records, may_miss_readers: selector.unnamed.may_exist() })
 }
 
 fn trace(mut event: Event) -> Traced {
@@ -138,13 +155,20 @@ struct Selector {
     /// By minute, each with its user, action, path and origin. The servers record an access by name and one by inode
     /// apart.
     accesses: BTreeMap<i64, BTreeSet<[String; 4]>>,
+    unnamed: UnnamedReads,
 }
 
 impl Selector {
     fn new(filter: &Filter) -> Result<Selector> {
         let path = filter.path.as_deref().map(path::normalize).transpose()?;
         let filter = Filter { path, ..filter.clone() };
-        Ok(Selector { filter, since_ms: None, volumes: BTreeMap::new(), accesses: BTreeMap::new() })
+        Ok(Selector {
+            filter,
+            since_ms: None,
+            volumes: BTreeMap::new(),
+            accesses: BTreeMap::new(),
+            unnamed: UnnamedReads::default(),
+        })
     }
 
     /// The earliest time to select. The first call fixes it.
@@ -191,6 +215,9 @@ impl Selector {
 
         events.retain_mut(|(_, event)| {
             let volume = self.volumes.get(&event.volume);
+            if let Some((volume, dir)) = volume.zip(dir.as_ref()) {
+                volume.routes.iter().for_each(|top| self.unnamed.note(event, top, dir));
+            }
             place(event, volume, dir.as_ref())
         });
         events.retain(|(_, event)| !self.is_repeat(event));
@@ -231,9 +258,7 @@ fn place(event: &mut Event, volume: Option<&VolumePaths>, dir: Option<&Route>) -
         return true;
     };
 
-    // A file in a snapshot also counts as that of the live volume.
-    let hidden = if event.path.starts_with("/.snapshot/") { 2 } else { 0 };
-    let (_, live) = below.split_end(below.depth().saturating_sub(hidden));
+    let live = without_snapshot(&event.path);
     let top = volume.routes.iter().find(|top| concerns(&top.join(&below), dir) || concerns(&top.join(&live), dir));
 
     event.path = match top.map(|top| top.join(&below)) {
@@ -242,6 +267,13 @@ fn place(event: &mut Event, volume: Option<&VolumePaths>, dir: Option<&Route>) -
         _ => volume.by_name(&below),
     };
     true
+}
+
+/// A file in a snapshot also counts as that of the live volume.
+fn without_snapshot(path: &str) -> Route {
+    let route = Route::parse(path);
+    let hidden = if path.starts_with("/.snapshot/") { 2 } else { 0 };
+    route.split_end(route.depth().saturating_sub(hidden)).1
 }
 
 #[cfg(test)]
