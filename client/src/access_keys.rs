@@ -179,7 +179,7 @@ impl Client {
         let call = |addr: String, call: crate::servers::Call| async move {
             let deadline_ms = u32::try_from(call.wait.as_millis()).unwrap_or(u32::MAX);
             let envelope = Some(Envelope { deadline_ms, cred: cred.clone(), ..Envelope::default() }.to_wire());
-            let request = pb::KeysRequest { envelope, ask: Some(ask.clone()) };
+            let request = pb::KeysRequest { envelope: self.with_origin(envelope), ask: Some(ask.clone()) };
             shared.call_site_service(&addr, &call, |mut site| async move { site.keys(request).await }).await
         };
 

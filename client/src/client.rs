@@ -52,6 +52,8 @@ const JUNCTION_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
+    /// The [origin](crate::origins) of its requests that take no `Cred`.
+    pub(crate) origin_tag: u32,
 }
 
 /// State shared by all clones of a [`Client`].
@@ -145,7 +147,7 @@ impl Client {
             if shared.parts.dial.shown().is_some() {
                 tokio::spawn(read_reports::run(Arc::downgrade(&shared)));
             }
-            Ok(Client { shared })
+            Ok(Client { shared, origin_tag: 0 })
         })
     }
 

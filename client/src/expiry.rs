@@ -212,7 +212,7 @@ pub(crate) async fn follow_cluster_clock(shared: Weak<Shared>) {
 
         let wall = shared.parts.clock.now();
         let asked = Instant::now();
-        let client = Client { shared: shared.clone() };
+        let client = Client { shared: shared.clone(), origin_tag: 0 };
         pause = match client.cluster_time().await {
             Ok(cluster) => {
                 *shared.cluster_clock.0.lock() = Some(Reading { cluster, wall, asked });

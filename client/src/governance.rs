@@ -125,7 +125,11 @@ impl Client {
     pub(crate) async fn ask(&self, ask: GovernAsk) -> Result<GovernAnswer> {
         let servers = &self.shared.servers;
         let ask = &ask.encode();
-        self.shared.at_any_node(|addr, call| async move { servers.govern(&addr, call, None, ask.clone()).await }).await
+        let send = |addr: String, mut call: Call| async move {
+            call.cred.pid = self.origin_tag;
+            servers.govern(&addr, call, None, ask.clone()).await
+        };
+        self.shared.at_any_node(send).await
     }
 }
 

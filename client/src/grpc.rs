@@ -95,6 +95,12 @@ impl Grpc {
         }
     }
 
+    /// The envelope for a request that the audit trail may record.
+    fn audited(&self, call: Call) -> pb::Envelope {
+        let origin = self.origins.of(call.cred.pid);
+        pb::Envelope { origin, ..envelope(call).to_wire() }
+    }
+
     /// The envelope for a read of a chunk. Fails without a request if it needs a ticket and there is none.
     fn ticketed(&self, call: Call, get: GetChunk) -> Result<Option<pb::Envelope>, Refusal> {
         let ticket = self.tickets.lock().find(call.space, call.client, get).ok_or(Refusal::Denied)?;
@@ -240,8 +246,7 @@ impl Servers for Grpc {
         ask: Bytes,
     ) -> Result<GovernAnswer, Refusal> {
         let wait = call.wait;
-        let origin = self.origins.of(call.cred.pid);
-        let envelope = Some(pb::Envelope { origin, ..envelope(call).to_wire() });
+        let envelope = Some(self.audited(call));
         let reply = match at {
             None => answer(addr, wait, self.site(addr)?.govern(pb::GovernRequest { envelope, ask })).await?,
             Some((group, volume)) => {
@@ -288,7 +293,7 @@ impl Servers for Grpc {
     async fn create_volume(&self, addr: &str, call: Call, new: NewVolume) -> Result<VolumeId, Refusal> {
         let wait = call.wait;
         let request = pb::CreateVolumeRequest {
-            envelope: Some(envelope(call).to_wire()),
+            envelope: Some(self.audited(call)),
             name: new.name,
             replication: u32::from(new.replication),
             token: new.token,
@@ -311,7 +316,7 @@ impl Servers for Grpc {
     ) -> Result<pb::DeleteVolumeReply, Refusal> {
         let wait = call.wait;
         let request = pb::DeleteVolumeRequest {
-            envelope: Some(envelope(call).to_wire()),
+            envelope: Some(self.audited(call)),
             volume: volume.0,
             keep_releases: how.held == HeldReleases::Keep,
             retain: how.retain,
@@ -340,7 +345,7 @@ impl Servers for Grpc {
     ) -> Result<pb::TrashReply, Refusal> {
         let wait = call.wait;
         let is_listing = ask.is_none();
-        let request = pb::TrashRequest { envelope: Some(envelope(call).to_wire()), ask };
+        let request = pb::TrashRequest { envelope: Some(self.audited(call)), ask };
 
         let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
         let ask = async {
@@ -361,7 +366,7 @@ impl Servers for Grpc {
     ) -> Result<weft_core::image::ImageReply, Refusal> {
         let node = self.node(addr)?;
         let channel = node.data[node.turn.fetch_add(1, Ordering::Relaxed) % node.data.len()].clone();
-        match weft_proto::image::send(channel, envelope(call), group, ask).await {
+        match weft_proto::image::send_wire(channel, self.audited(call), group, ask).await {
             Err(refusal) if refusal.reason() == Reason::NodesOnly => {
                 Err(Refusal::Unsupported { what: "backups and standbys, by the nodes' older weft".into() })
             }
@@ -380,7 +385,7 @@ impl Servers for Grpc {
     ) -> Result<pb::PromoteVolumeReply, Refusal> {
         let wait = call.wait;
         let request = pb::PromoteVolumeRequest {
-            envelope: Some(envelope(call).to_wire()),
+            envelope: Some(self.audited(call)),
             volume: volume.0,
             name: name.to_string(),
             keep_releases: held == HeldReleases::Keep,
@@ -397,7 +402,7 @@ impl Servers for Grpc {
     ) -> Result<pb::PromotionsReply, Refusal> {
         let wait = call.wait;
         let finish = finish.map_or(0, |volume| volume.0);
-        let request = pb::PromotionsRequest { envelope: Some(envelope(call).to_wire()), finish };
+        let request = pb::PromotionsRequest { envelope: Some(self.audited(call)), finish };
 
         let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
         let ask = async {
@@ -419,7 +424,7 @@ impl Servers for Grpc {
         Quota { bytes, inodes, soft }: Quota,
     ) -> Result<(), Refusal> {
         let wait = call.wait;
-        let envelope = Some(envelope(call).to_wire());
+        let envelope = Some(self.audited(call));
         let group = group.0;
         let volume = volume.0;
 
@@ -436,12 +441,12 @@ impl Servers for Grpc {
     }
 
     async fn storage(&self, addr: &str, call: Call, group: GroupId, ask: &StorageAsk) -> Result<StorageReply, Refusal> {
-        weft_proto::storage::send(self.node(addr)?.calls.clone(), envelope(call), group, ask).await
+        weft_proto::storage::send_wire(self.node(addr)?.calls.clone(), self.audited(call), group, ask).await
     }
 
     async fn set_replication(&self, addr: &str, call: Call, volume: VolumeId, replication: u8) -> Result<u64, Refusal> {
         let wait = call.wait;
-        let envelope = Some(envelope(call).to_wire());
+        let envelope = Some(self.audited(call));
         let request = pb::SetReplicationRequest { envelope, volume: volume.0, replication: replication.into() };
         let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
         Ok(answer(addr, wait, upkeep.set_replication(request)).await?.map_version)
@@ -455,7 +460,7 @@ impl Servers for Grpc {
         dry_run: bool,
     ) -> Result<Vec<u32>, Refusal> {
         let wait = call.wait;
-        let envelope = Some(envelope(call).to_wire());
+        let envelope = Some(self.audited(call));
         let request = pb::AcceptChunkLossRequest { envelope, lost: lost.iter().map(|node| node.0).collect(), dry_run };
         let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
         Ok(answer(addr, wait, upkeep.accept_chunk_loss(request)).await?.pgs)
@@ -484,7 +489,7 @@ impl Servers for Grpc {
 
     async fn skip_numbers(&self, addr: &str, call: Call) -> Result<NumberSkip, Refusal> {
         let wait = call.wait;
-        let request = pb::NumberingRequest { envelope: Some(envelope(call).to_wire()), ..Default::default() };
+        let request = pb::NumberingRequest { envelope: Some(self.audited(call)), ..Default::default() };
         let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
         answer(addr, wait, upkeep.skip_numbers(request)).await.map(|reply| number_skip(&reply))
     }
@@ -497,7 +502,7 @@ impl Servers for Grpc {
         order: NodeCommand,
     ) -> Result<ClusterMap, Refusal> {
         let wait = call.wait;
-        let envelope = Some(envelope(call).to_wire());
+        let envelope = Some(self.audited(call));
         let node = node.0;
 
         let mut site = self.site(addr)?;
@@ -593,7 +598,7 @@ impl Servers for Grpc {
         request: pb::EvictSessionRequest,
     ) -> Result<pb::EvictSessionReply, Refusal> {
         let wait = call.wait;
-        let request = pb::EvictSessionRequest { envelope: Some(envelope(call).to_wire()), ..request };
+        let request = pb::EvictSessionRequest { envelope: Some(self.audited(call)), ..request };
         let mut sessions = self.sessions(addr)?;
         answer(addr, wait, async { sessions.evict(request).await.map_err(explain_old_node) }).await
     }

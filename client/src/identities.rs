@@ -179,7 +179,7 @@ impl Identities {
         let key = &known.details.key;
         // A plaintext cluster has no users, only uids.
         let session = if key.cred.principal.0 == 0 { None } else { Some(self.session(&known.details).await?) };
-        let client = session.as_ref().map_or(self.own.client(), |session| &session.client).clone();
+        let mut client = session.as_ref().map_or(self.own.client(), |session| &session.client).clone();
         let name = if key.user.is_empty() { key.cred.uid.to_string() } else { key.user.clone() };
 
         let mut origin = Origin::default();
@@ -187,6 +187,7 @@ impl Identities {
         origin.access_key = id.into();
         origin.address = address.map(|address| address.to_canonical().to_string()).unwrap_or_default();
         let pid = client.shared.servers.origins().map_or(0, |origins| origins.tag(origin.to_string()));
+        client.origin_tag = pid;
 
         Ok(Caller { fs: Fs::new(client, Cred { umask: UMASK, pid, ..key.cred.clone() }), name, _session: session })
     }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use weft_core::namespace::op::Op;
+use weft_proto::pb;
 
 use crate::client::Client;
 
@@ -64,6 +65,11 @@ pub(crate) fn tag_of_batch(op: &Op) -> Option<u32> {
 }
 
 impl Client {
+    pub(crate) fn with_origin(&self, envelope: Option<pb::Envelope>) -> Option<pb::Envelope> {
+        let origin = self.shared.servers.origins().map(|origins| origins.of(self.origin_tag)).unwrap_or_default();
+        envelope.map(|envelope| pb::Envelope { origin, ..envelope })
+    }
+
     /// Names this client's way in for the audit trail, in one word such as `mount`. The default is `native`.
     pub fn set_audit_protocol(&self, protocol: &str) {
         if let Some(origins) = self.shared.servers.origins() {

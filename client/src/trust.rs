@@ -212,7 +212,7 @@ impl Client {
         let ask = &ask;
         self.shared
             .at_any_node(|addr, call| async move {
-                let request = pb::TrustRequest { envelope: envelope(&call), ask: Some(ask.clone()) };
+                let request = pb::TrustRequest { envelope: self.with_origin(envelope(&call)), ask: Some(ask.clone()) };
                 self.shared.call_site_service(&addr, &call, |mut site| async move { site.trust(request).await }).await
             })
             .await

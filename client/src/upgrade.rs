@@ -55,7 +55,7 @@ impl Client {
 
         let level = upgrade.target.0;
         let reply = self.shared.at_any_node(|addr, call| async move {
-            let request = pb::UpgradeRequest { envelope: envelope(&call), level };
+            let request = pb::UpgradeRequest { envelope: self.with_origin(envelope(&call)), level };
             self.shared.call_site_service(&addr, &call, |mut site| async move { site.upgrade(request).await }).await
         });
         upgrade.blockers = reply.await?.blockers.into_iter().map(Blocker::from).collect();

@@ -122,7 +122,7 @@ impl Request<'_> {
 
         let ledger = self.changeable_ledger(group, cred, dir).await?;
         let update = ProtectionUpdate::new(self.volume, ledger.path, alias, approvers, owns(cred, ledger.owner));
-        self.enforcer.reporter.change(Change::Protect { by: self.user.id, update }).await
+        self.enforcer.reporter.change_from(&self.origin, Change::Protect { by: self.user.id, update }).await
     }
 
     pub(super) async fn moved_aliases(

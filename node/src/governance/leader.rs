@@ -104,6 +104,14 @@ pub(crate) async fn propose_and_distribute(
     group: &Group,
     command: SiteCommand,
 ) -> Result<(), Refusal> {
+    let origin = super::origin::current(group);
+    let command = match command {
+        SiteCommand::Govern { by, change } if !origin.is_empty() => {
+            SiteCommand::GovernFrom { by, change: Box::new(change), origin }
+        }
+        other => other,
+    };
+
     let before = group.read_local(Rules::stored_version)?;
     leader.propose(group, command).await?;
     let after = group.read_local(Rules::stored_version)?;

@@ -19,7 +19,7 @@ impl Request<'_> {
         let dir = lift.dir;
 
         if ask.is_request {
-            reporter.change(Change::RequestLift { by, lift: Box::new(lift) }).await?;
+            reporter.change_from(&self.origin, Change::RequestLift { by, lift: Box::new(lift) }).await?;
         } else {
             // The record comes first, so that no protection ends without one.
             if !is_lifted {
@@ -32,7 +32,7 @@ impl Request<'_> {
 
             let lifted = Restriction::inheriting(vec![Inherited::new(&lift.policy, &lift.input).lifted()]);
             restrict(group, self.volume, vec![(dir, lifted)]).await?;
-            reporter.change(Change::Lifted { by, lift: Box::new(lift) }).await?;
+            reporter.change_from(&self.origin, Change::Lifted { by, lift: Box::new(lift) }).await?;
         }
 
         let left = group.read(|view| self.judging(view, cred, |judge| judge.governing(None, dir.ino))).await?;

@@ -22,6 +22,7 @@ mod lift;
 mod liveness;
 mod locate;
 mod locks;
+pub(crate) mod origin;
 mod pins;
 mod products;
 mod report;

@@ -149,6 +149,11 @@ impl Reporter {
         self.ask(GovernAsk::Change(change)).await.map(drop)
     }
 
+    /// As [`Reporter::change`], for a user's request with this origin.
+    pub(super) async fn change_from(&self, origin: &str, change: Change) -> Result<(), Refusal> {
+        ask_from(&self.site, origin, GovernAsk::Change(change)).await.map(drop)
+    }
+
     pub(super) async fn ask(&self, ask: GovernAsk) -> Result<GovernAnswer, Refusal> {
         ask_as_node(&self.site, ask).await
     }
@@ -164,8 +169,13 @@ impl Reporter {
 
 /// Asks the leader of the system group, as this node.
 pub(crate) async fn ask_as_node(site: &SiteService, ask: GovernAsk) -> Result<GovernAnswer, Refusal> {
+    ask_from(site, "", ask).await
+}
+
+async fn ask_from(site: &SiteService, origin: &str, ask: GovernAsk) -> Result<GovernAnswer, Refusal> {
     let envelope = Envelope { deadline_ms: SEND_TIMEOUT.as_millis() as u32, ..Envelope::default() };
-    let request = pb::GovernRequest { envelope: Some(envelope.to_wire()), ask: ask.encode() };
+    let envelope = Some(pb::Envelope { origin: origin.into(), ..envelope.to_wire() });
+    let request = pb::GovernRequest { envelope, ask: ask.encode() };
     let reply =
         site.govern(tonic::Request::new(request)).await.map_err(|status| match status::from_status(&status) {
             // The caller is not talking to the system group.

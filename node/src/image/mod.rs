@@ -39,6 +39,7 @@ use weft_proto::{pb, status};
 
 use self::export::Views;
 use self::rounds::Rounds;
+use crate::governance::origin;
 use crate::meta::copier::Copier;
 use crate::meta::{Group, Groups};
 use crate::trust::auth;
@@ -196,6 +197,7 @@ impl ImageCalls for Images {
 impl image_server::Image for Images {
     async fn call(&self, request: Request<pb::ImageRequest>) -> Result<Response<pb::ImageResponse>, Status> {
         let who = auth::who(&request);
+        let from = origin::of(&request, request.get_ref().envelope.as_ref());
         let request = request.into_inner();
         let answer = async {
             parse_envelope(request.envelope)?;
@@ -206,7 +208,7 @@ impl image_server::Image for Images {
             let malformed = |error| Refusal::Invalid { why: format!("invalid request: {error}") };
             let ask = ImageAsk::decode(&request.ask).map_err(malformed)?;
             let sender = Sender { user: who.user().map(|user| user.principal.id).unwrap_or_default() };
-            self.answer(sender, GroupId(request.group), ask).await
+            origin::scope(from, Box::pin(self.answer(sender, GroupId(request.group), ask))).await
         };
 
         let reply = answer.await.map_err(|refusal| status::to_status(&refusal))?.encode();

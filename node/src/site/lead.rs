@@ -21,6 +21,7 @@ use weft_proto::trust::Fingerprint;
 use super::failure_detector::{FailureDetector, Heartbeat, Liveness};
 use super::standby_check::StandbyCheck;
 pub use crate::deprecated::site_lead::*;
+use crate::governance::origin;
 use crate::map::SharedMap;
 use crate::meta::Group;
 use crate::peers::Peers;
@@ -132,7 +133,7 @@ impl ClusterLeader {
             detail: act.what.clone(),
             ..Event::default()
         };
-        Ok(event.bounded())
+        Ok(event.with_origin(&origin::current(group)).bounded())
     }
 
     /// Writes an act of a node's operator to the audit log and to the replicated audit trail.

@@ -31,6 +31,7 @@ use super::releases::{self, Fate};
 use super::route::{Ask, AskOver, PASSED, Route, client};
 use super::{findings, promotion, upgrade};
 use crate::cancel::shield;
+use crate::governance::origin;
 use crate::level::LevelFence;
 use crate::map::SharedMap;
 use crate::meta::Group;
@@ -148,7 +149,12 @@ impl SiteService {
 
         let passed = request.metadata().contains_key(PASSED);
         let who = auth::who(&request);
+        let from = origin::of(&request, request.get_ref().envelope().as_ref());
         let mut question = request.into_inner();
+        if let Some(envelope) = question.envelope_mut() {
+            envelope.origin.clone_from(&from);
+        }
+
         let answer = async {
             // Before forwarding: the next hop sees only this node's certificate.
             auth::admit(&who, question.envelope_mut())?;
@@ -158,7 +164,8 @@ impl SiteService {
                 // A change and its audit record are separate entries.
                 let leader = self.leader.clone();
                 let question = question.clone();
-                match shield(async move { here(&leader, &group, envelope, question).await }).await {
+                let work = async move { here(&leader, &group, envelope, question).await };
+                match shield(origin::scope(from, work)).await {
                     Err(Refusal::NotLeader { .. }) if !passed => {}
                     answer => return answer,
                 }

@@ -21,6 +21,7 @@ use weft_proto::{pb, status};
 
 use super::Storage;
 use crate::cancel::shield;
+use crate::governance::origin;
 use crate::meta::Group;
 use crate::site::lead::{Act, ClusterLeader};
 use crate::trust::auth;
@@ -56,6 +57,7 @@ impl StorageService {
         is_allowed: fn(&StorageAsk) -> bool,
     ) -> Result<Response<pb::StorageResponse>, Status> {
         let who = auth::who(&request);
+        let from = origin::of(&request, request.get_ref().envelope.as_ref());
         let mut request = request.into_inner();
         let answer = async {
             auth::admit(&who, &mut request.envelope)?;
@@ -63,14 +65,20 @@ impl StorageService {
             let ask = StorageAsk::decode(&request.ask).ok().filter(is_allowed);
             let ask = ask.ok_or_else(|| Refusal::Invalid { why: "this node does not know the request".into() })?;
 
-            Box::pin(self.answer(&envelope, GroupId(request.group), ask)).await
+            Box::pin(self.answer(&envelope, from, GroupId(request.group), ask)).await
         };
 
         let reply = answer.await.map_err(|refusal| status::to_status(&refusal))?;
         Ok(Response::new(pb::StorageResponse { reply: reply.encode() }))
     }
 
-    async fn answer(&self, envelope: &Envelope, id: GroupId, ask: StorageAsk) -> Result<StorageReply, Refusal> {
+    async fn answer(
+        &self,
+        envelope: &Envelope,
+        from: String,
+        id: GroupId,
+        ask: StorageAsk,
+    ) -> Result<StorageReply, Refusal> {
         let storage = &self.storage;
         if let StorageAsk::Probe { tier, is_new } = &ask {
             storage.fence.level().require(FeatureLevel::LOCATORS)?;
@@ -91,7 +99,7 @@ impl StorageService {
                 let this = self.clone();
                 let system = group.clone();
                 let by = envelope.cred.principal;
-                shield(async move { this.change(&system, by, command).await }).await?;
+                shield(origin::scope(from, async move { this.change(&system, by, command).await })).await?;
                 StorageReply::Directory(group.read_local(Directory::read)?)
             }
             StorageAsk::Retention if id == GroupId::SYSTEM => {

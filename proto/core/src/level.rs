@@ -312,6 +312,7 @@ impl SiteCommand {
             SiteCommand::Govern { change: Change::MergeProtections { .. } | Change::SetStrict { .. }, .. } => {
                 FeatureLevel::REFERENCES
             }
+            SiteCommand::GovernFrom { .. } => FeatureLevel::REFERENCES,
             SiteCommand::Trash(_) => FeatureLevel::BACKUP,
             SiteCommand::Promotion(_) | SiteCommand::CreateVolumeInOwnGroup { .. } => FeatureLevel::REFERENCES,
             SiteCommand::AdvanceIds { .. }

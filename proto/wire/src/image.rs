@@ -40,8 +40,16 @@ pub trait ImageCalls: Sync {
 /// # Errors
 /// The node's error; `Unknown` if the reply is damaged.
 pub async fn send(to: Channel, envelope: Envelope, group: GroupId, ask: Bytes) -> Result<ImageReply, Refusal> {
+    send_wire(to, envelope.to_wire(), group, ask).await
+}
+
+/// As [`send`], with the fields that [`Envelope`] lacks.
+///
+/// # Errors
+/// As [`send`].
+pub async fn send_wire(to: Channel, envelope: pb::Envelope, group: GroupId, ask: Bytes) -> Result<ImageReply, Refusal> {
     let sum = crc32fast::hash(&ask);
-    let request = pb::ImageRequest { envelope: Some(envelope.to_wire()), group: group.0, ask, sum };
+    let request = pb::ImageRequest { envelope: Some(envelope), group: group.0, ask, sum };
     let client = ImageClient::new(to).max_decoding_message_size(MESSAGE_LIMIT);
     let response = client.max_encoding_message_size(MESSAGE_LIMIT).call(request).await;
 

@@ -17,8 +17,21 @@ use crate::status::from_status;
 /// # Errors
 /// The node's, or `Unsupported` if it is too old.
 pub async fn send(to: Channel, envelope: Envelope, group: GroupId, ask: &StorageAsk) -> Result<StorageReply, Refusal> {
+    send_wire(to, envelope.to_wire(), group, ask).await
+}
+
+/// As [`send`], with the fields that [`Envelope`] lacks.
+///
+/// # Errors
+/// As [`send`].
+pub async fn send_wire(
+    to: Channel,
+    envelope: pb::Envelope,
+    group: GroupId,
+    ask: &StorageAsk,
+) -> Result<StorageReply, Refusal> {
     let mut client = StorageClient::new(to).max_decoding_message_size(MESSAGE_LIMIT);
-    let request = pb::StorageRequest { envelope: Some(envelope.to_wire()), group: group.0, ask: ask.encode() };
+    let request = pb::StorageRequest { envelope: Some(envelope), group: group.0, ask: ask.encode() };
 
     let response = if ask.is_public() { client.describe(request).await } else { client.call(request).await };
     match response {

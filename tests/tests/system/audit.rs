@@ -50,6 +50,12 @@ fn the_trail_names_exactly_the_readers() {
         assert_eq!(said.contains("further readers"), warns, "{said}");
     }
 
+    let trail = admin.json("weft audit --user admin --json");
+    for action in ["user-added", "volume-made", "policy-created", "policy-attached"] {
+        let record = trail.as_array().unwrap().iter().rfind(|record| record["action"] == action).expect(action);
+        assert!(record["protocol"] == "command" && record["address"] != "", "{record}");
+    }
+
     admin.fails("weft --credential cy audit --archive --retention 1d", "only a governor");
     assert_eq!(admin.json("weft audit --archive --retention 1d --json")["retention_s"], 86_400);
 }

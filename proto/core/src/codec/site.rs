@@ -32,6 +32,7 @@ code_enum!(SiteCommand {
     132 => Promotion(command),
     150 => Key(command),
     160 => Govern { by, change },
+    100 => GovernFrom { by, change, origin },
     170 => AddGroup { existing, replicas },
     171 => GroupReady { group },
     180 => AdvanceIds { random, seen_version },

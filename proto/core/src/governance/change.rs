@@ -164,12 +164,24 @@ pub(super) struct Context<'a, 'b> {
     pub(super) counters: Counters,
     /// `None` for a node, and in a plaintext cluster.
     pub(super) author: Option<Principal>,
+    /// The text of the request's [`audit::Origin`], or empty.
+    pub(super) origin: &'a str,
 }
 
 pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, change: &Change) -> Result<(), Fail> {
+    apply_from(out, now, by, change, "")
+}
+
+pub(crate) fn apply_from(
+    out: &mut Overlay<'_>,
+    now: Timestamp,
+    by: PrincipalId,
+    change: &Change,
+    origin: &str,
+) -> Result<(), Fail> {
     let before = if change.is_frequent() { Rules::default() } else { rules(out)? };
     let author = principal(out, &before, by)?;
-    let mut cx = Context { counters: Counters::read(out)?, out, now, rules: before.clone(), author };
+    let mut cx = Context { counters: Counters::read(out)?, out, now, rules: before.clone(), author, origin };
     match change {
         Change::SetPolicy { name, create, update } => cx.set_policy(name, *create, update)?,
         Change::DeletePolicy { name } => cx.delete_policy(name)?,

@@ -24,7 +24,7 @@ pub mod strict;
 mod tests;
 
 pub use change::{Change, PolicyUpdate, TenantUpdate};
-pub(crate) use change::{apply, hand_over_share, raise_version};
+pub(crate) use change::{apply, apply_from, hand_over_share, raise_version};
 pub use expr::{Expr, MAX_EXPR_BYTES, MAX_EXPR_DEPTH, SyntaxError};
 pub use message::{GovernAnswer, GovernAsk, Governing, Inspection, VolumeAsk};
 pub(crate) use rules::Counters;

@@ -353,6 +353,7 @@ fn changes_cluster_state(command: &SiteCommand) -> bool {
         | SiteCommand::Storage(_)
         | SiteCommand::Key(_)
         | SiteCommand::Govern { .. }
+        | SiteCommand::GovernFrom { .. }
         | SiteCommand::Trust(TrustCommand::AddUser { .. } | TrustCommand::RevokeUser { .. }) => true,
         SiteCommand::Init { .. }
         | SiteCommand::Join(_)

@@ -87,6 +87,10 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &SiteCommand
             next.version += u64::from(matches!(change, crate::governance::Change::PlaceMirror { .. }));
             crate::governance::apply(out, now, *by, change).map(|()| SiteOutcome::Done)?
         }
+        SiteCommand::GovernFrom { by, change, origin } => {
+            next.version += u64::from(matches!(**change, crate::governance::Change::PlaceMirror { .. }));
+            crate::governance::apply_from(out, now, *by, change, origin).map(|()| SiteOutcome::Done)?
+        }
         SiteCommand::Peer(command) => {
             peers::apply(out, &mut next, command)?;
             SiteOutcome::Done

@@ -170,6 +170,8 @@ pub enum SiteCommand {
     Key(access_keys::KeyCommand),
     /// Changes governance state, for a user or, with 0, for a node. Returns `Done`.
     Govern { by: crate::ids::PrincipalId, change: crate::governance::Change },
+    /// As `Govern`, with the text of an origin for the audit events. Needs feature level 12.
+    GovernFrom { by: crate::ids::PrincipalId, change: Box<crate::governance::Change>, origin: String },
     /// Adds a metadata group for volumes. Its replicas then initialise it, followed by [`SiteCommand::GroupReady`].
     /// Returns `Done`.
     AddGroup {

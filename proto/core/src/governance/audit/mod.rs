@@ -108,7 +108,7 @@ impl Event {
 }
 
 pub(super) fn append(cx: &mut Context<'_, '_>, event: Event) -> Result<(), Fail> {
-    let event = event.bounded();
+    let event = event.with_origin(cx.origin).bounded();
     let changes = event.is_change();
     let next = if changes { &mut cx.counters.changes } else { &mut cx.counters.accesses };
     let position = *next;

@@ -1,4 +1,4 @@
-//! Where a request came from. [`Event`] cannot gain a field, so an origin is stored as text at the end of its `detail`,
+//! Where a request came from. [`Event`] cannot gain a field, so an origin is stored as text in its `detail`,
 //! where older clients show it too.
 
 use std::fmt;
@@ -71,25 +71,37 @@ impl Event {
     /// Adds the text of an [`Origin`], if events with this action have one.
     #[must_use]
     pub fn with_origin(mut self, origin: &str) -> Event {
-        if self.may_have_origin() && !origin.is_empty() {
+        if origin.is_empty() {
+            return self;
+        }
+
+        if self.ends_with_origin() {
             let suffix = format!(" [{origin}]");
             self.detail.truncate(self.detail.floor_char_boundary(MAX_TEXT.saturating_sub(suffix.len())));
             self.detail.push_str(&suffix);
+        } else if self.is_change() {
+            self.detail = format!("[{origin}] {}", self.detail);
         }
         self
     }
 
     /// Removes the origin from `detail`, and returns it.
     pub fn take_origin(&mut self) -> Origin {
-        if !self.may_have_origin() {
-            return Origin::default();
-        }
-        let Some(start) = self.detail.rfind(" [protocol=") else { return Origin::default() };
-        Origin::parse(self.detail.split_off(start).trim_matches([' ', '[', ']']))
+        let range = if self.ends_with_origin() {
+            self.detail.rfind(" [protocol=").map(|start| start..self.detail.len())
+        } else if self.is_change() && self.detail.starts_with("[protocol=") {
+            self.detail.find("] ").map(|end| 0..end + 2)
+        } else {
+            None
+        };
+
+        let text: String = self.detail.drain(range.unwrap_or_default()).collect();
+        Origin::parse(text.trim_matches([' ', '[', ']']))
     }
 
-    /// The details of other events may end in a user's words, which must not pass for an origin.
-    fn may_have_origin(&self) -> bool {
+    /// A user's words must not pass for an origin. Other changes may end in some, and so begin with their origin. A
+    /// search consists of them, and has none.
+    fn ends_with_origin(&self) -> bool {
         const CHANGES: [&str; 5] =
             ["release-published", "release-retired", "release-deleted", "alias-set", "alias-removed"];
         if self.is_change() { CHANGES.contains(&self.action.as_str()) } else { self.action != action::SEARCH }
@@ -110,5 +122,16 @@ mod tests {
         assert_eq!(Event { action: action::SEARCH.into(), ..event.clone() }.take_origin(), Origin::default());
         assert_eq!(event.take_origin(), origin);
         assert!(event.detail.ends_with('é'));
+    }
+
+    #[test]
+    fn a_reason_does_not_pass_for_an_origin() {
+        let detail = "request 1: why [protocol=s3]".into();
+        let plain = Event { action: "access-requested".into(), detail, ..Event::default() };
+        for (origin, protocol) in [("", ""), ("protocol=console", "console")] {
+            let mut event = plain.clone().with_origin(origin);
+            assert_eq!(event.take_origin().protocol, protocol);
+            assert_eq!(event, plain);
+        }
     }
 }
