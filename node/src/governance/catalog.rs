@@ -1,6 +1,6 @@
 //! Keeps the first row of a CSV file, which may be a record, from the users whom a policy denies.
 //!
-//! Such a row is in a catalog entry as columns without a type, unless the entry says that its headers are evident.
+//! Such a row is in a catalog entry as columns without a type.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +35,6 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(1);
 #[serde(default)]
 struct Document {
     versions: Vec<u64>,
-    has_evident_headers: bool,
 }
 
 /// An entry that may hold a record.
@@ -98,8 +97,9 @@ fn doubtful_version(document: &str) -> Option<u64> {
     if !document.contains(r#""type":null"#) {
         return None;
     }
-    let document: Document = serde_json::from_str(document).ok()?;
-    (!document.has_evident_headers).then_some(document.versions.last().copied().unwrap_or(0))
+    // No version has the highest number, so a malformed document has no readers.
+    let Ok(document) = serde_json::from_str::<Document>(document) else { return Some(u64::MAX) };
+    Some(document.versions.last().copied().unwrap_or(0))
 }
 
 fn without_headers(document: &str) -> String {
@@ -168,10 +168,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_of_an_earlier_release_keeps_only_its_typed_columns() {
+    fn a_redacted_entry_keeps_only_its_typed_columns() {
         let stored = r#"{"versions":[1,3],"columns":[{"name":"Ann","type":null},{"name":"id","type":"long"}]}"#;
         assert_eq!(doubtful_version(stored), Some(3));
-        assert_eq!(doubtful_version(&stored.replacen('{', r#"{"has_evident_headers":true,"#, 1)), None);
+        assert_eq!(doubtful_version(&stored.replace("[1,3]", "3")), Some(u64::MAX));
 
         let shown = without_headers(stored);
         assert!(!shown.contains("Ann") && shown.contains("long"), "{shown}");

@@ -185,11 +185,12 @@ fn data_is_found_requested_read_and_lost_again_on_record() {
         each(&user(&admin, "otto", "--tenant other").json("weft catalog search prets --json"), "path"),
         ["/risk/loans"]
     );
-    let found = ben.json("weft catalog search ZINSHOHE prêts --tag credit --kind dataset --json");
+    let found = ben.json("weft catalog search prêts --tag credit --kind dataset --json");
     let columns = json!([{ "name": "customer_id", "type": null }, { "name": "Zinshöhe", "type": null }]);
+    assert_eq!(maria.json("weft catalog search ZINSHOHE prêts --json")[0]["columns"], columns);
     assert_eq!(
         (&found[0]["columns"], &found[0]["access"], &found[0]["owner"]),
-        (&columns, &json!(false), &json!("maria"))
+        (&json!([]), &json!(false), &json!("maria"))
     );
     assert!(!found.to_string().contains("SECRET") && found[0]["versions"] == json!([1]));
     ben.fails("weft catalog remove /risk/loans", "denied");

@@ -57,26 +57,15 @@ pub fn csv_rows(start: &[u8], most: usize) -> Result<Vec<Vec<String>>, String> {
     Ok(rows.iter().map(|row| row.iter().map(String::from).collect()).collect())
 }
 
-/// The first rows of a CSV file, after any titles.
-fn sample(start: &[u8]) -> Result<Vec<Vec<String>>, String> {
+/// The header of a CSV file. A first row that looks like data is not reported.
+pub(super) fn of_csv(start: &[u8]) -> Result<Vec<Column>, String> {
     let rows = csv_rows(start, SAMPLED_ROWS)?;
     let width = rows.iter().map(Vec::len).max().unwrap_or(0);
     let is_title = |row: &&Vec<String>| {
         let filled = row.iter().filter(|field| !field.is_empty()).count();
         filled == 0 || filled == 1 && (width > 2 || row.len() < width)
     };
-    Ok(rows.iter().skip_while(is_title).cloned().collect())
-}
-
-/// Whether users who may not read a CSV file may see the result of [`of_csv`].
-pub(super) fn has_evident_header(start: &[u8]) -> bool {
-    sample(start).is_ok_and(|rows| rows.split_first().is_some_and(|(first, rows)| header::is_evident(first, rows)))
-}
-
-/// The header of a CSV file. A first row that looks like data is not reported.
-pub(super) fn of_csv(start: &[u8]) -> Result<Vec<Column>, String> {
-    let rows = sample(start)?;
-    let (header, rows) = rows.split_first().ok_or("it has no header")?;
+    let (header, rows) = rows[rows.iter().take_while(is_title).count()..].split_first().ok_or("it has no header")?;
 
     let is_used = |at: usize| rows.iter().any(|row| row.get(at).is_some_and(|cell| !cell.is_empty()));
     if rows.len() > 1 && rows.iter().all(|row| row.len() > header.len() + 1) {
@@ -250,18 +239,6 @@ mod tests {
             "a\0",
         ] {
             assert!(of_csv(saved.as_bytes()).is_err(), "{saved:?}");
-        }
-    }
-
-    #[test]
-    fn only_the_rows_below_make_a_header_evident() {
-        for saved in ["name,age\nAnn,34", "celsius,failed\n40,false", "id;Zins\n7;HIGH"] {
-            assert!(has_evident_header(saved.as_bytes()), "{saved:?}");
-        }
-        for saved in
-            ["Ann,ill\nBob,well", "Ann,Oslo", "Ann,withheld,refused\nBob,35,7", "x,y,7\n1,2,3", "Ann,1990\nBob,1.5"]
-        {
-            assert!(!has_evident_header(saved.as_bytes()), "{saved:?}");
         }
     }
 

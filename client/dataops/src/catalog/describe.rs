@@ -34,15 +34,8 @@ struct Survey {
     logs: BTreeSet<String>,
 }
 
-pub(super) struct Description {
-    pub(super) entry: Entry,
-    pub(super) warnings: Vec<String>,
-    /// Whether none of its columns can be a cell of a record.
-    pub(super) has_evident_headers: bool,
-}
-
-/// The entry of a directory. For releases, it ends with the version `newest`.
-pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<'a, Result<Description>> {
+/// The entry of a directory, and warnings. For releases, it ends with the version `newest`.
+pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<'a, Result<(Entry, Vec<String>)>> {
     Box::pin(async move {
         let mut entry = Entry { path: path.into(), title: path::split(path).1.into(), ..Entry::default() };
         let mut warnings = Vec::new();
@@ -101,9 +94,8 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
             }
         }
 
-        let top = dir.as_deref().unwrap_or_default().trim_end_matches('/');
-        let (columns, has_evident_headers) = all_columns(fs, top, &found, &mut warnings).await;
-        entry.columns = columns;
+        entry.columns =
+            all_columns(fs, dir.as_deref().unwrap_or_default().trim_end_matches('/'), &found, &mut warnings).await;
 
         entry.title = text::line(&entry.title, 200);
         entry.description = text::line(&entry.description, 2000);
@@ -116,7 +108,7 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
             .filter(|tag| seen.insert(tag.clone()))
             .take(MAX_TAGS)
             .collect();
-        Ok(Description { entry, warnings, has_evident_headers })
+        Ok((entry, warnings))
     })
 }
 
@@ -159,11 +151,9 @@ async fn survey(fs: &Fs, dir: &str, most: usize) -> Result<Survey> {
     Ok(found)
 }
 
-/// The columns of an even sample of the data files, which reaches each of several partitioned tables. Also returns
-/// whether all their headers are evident.
-async fn all_columns(fs: &Fs, top: &str, found: &Survey, warnings: &mut Vec<String>) -> (Vec<Column>, bool) {
+/// The columns of an even sample of the data files, which reaches each of several partitioned tables.
+async fn all_columns(fs: &Fs, top: &str, found: &Survey, warnings: &mut Vec<String>) -> Vec<Column> {
     let mut all = Vec::new();
-    let mut are_evident = true;
     // The directories that were examined, and whether each is a table.
     let mut is_table = BTreeMap::new();
     let sample = found.data.iter().step_by(found.data.len().div_ceil(MAX_DATA_FILES).max(1));
@@ -182,13 +172,13 @@ async fn all_columns(fs: &Fs, top: &str, found: &Survey, warnings: &mut Vec<Stri
         }
 
         if !found.logs.contains(file) {
-            note(file, file_columns(fs, file, &mut are_evident).await, &mut all, warnings);
+            note(file, file_columns(fs, file).await, &mut all, warnings);
             all.extend(columns::of_partitions(&file[top.len()..]));
         }
     }
 
     columns::deduplicate(&mut all);
-    (all, are_evident)
+    all
 }
 
 fn note(path: &str, columns: Result<Vec<Column>, String>, all: &mut Vec<Column>, warnings: &mut Vec<String>) {
@@ -198,12 +188,9 @@ fn note(path: &str, columns: Result<Vec<Column>, String>, all: &mut Vec<Column>,
     }
 }
 
-async fn file_columns(fs: &Fs, file: &str, are_evident: &mut bool) -> Result<Vec<Column>, String> {
+async fn file_columns(fs: &Fs, file: &str) -> Result<Vec<Column>, String> {
     if file.to_lowercase().ends_with("sv") {
-        let start = read(fs, file, 0, START_BYTES).await?;
-        let header = columns::of_csv(&start)?;
-        *are_evident &= columns::has_evident_header(&start);
-        return Ok(header);
+        return columns::of_csv(&read(fs, file, 0, START_BYTES).await?);
     }
     let footer = read_footer(fs, file, columns::MAX_SCHEMA_BYTES).await?;
     columns::on_large_stack(move || columns::of_parquet(&footer)).await

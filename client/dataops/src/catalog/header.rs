@@ -1,7 +1,7 @@
 //! Whether the first row of a CSV file names its columns. Pure.
 //!
-//! Users who may not read a file see its catalog entry, so they get only a header that is evident. As in Python's
-//! `csv.Sniffer`, a cell is compared with the cells below it.
+//! As in Python's `csv.Sniffer`, a cell is compared with the cells below it. That is a guess, so only the file's readers
+//! see the result.
 
 use super::columns::MAX_NAME;
 
@@ -41,38 +41,6 @@ pub(super) fn is_header(first: &[String], rows: &[Vec<String>]) -> bool {
 
     let verdicts: Vec<Verdict> = first.iter().enumerate().map(judge).collect();
     verdicts.contains(&Verdict::Name) || !verdicts.contains(&Verdict::Value)
-}
-
-/// Whether the rows below show that the first is no record. None of its cells is a value, and more of them are words
-/// above numbers, dates or truth values than are written like a cell below them.
-pub(super) fn is_evident(first: &[String], rows: &[Vec<String>]) -> bool {
-    let is_typed = |cell: &str| is_figure(cell) || ["true", "false"].iter().any(|word| cell.eq_ignore_ascii_case(word));
-    let mut votes = 0;
-    for (at, cell) in first.iter().enumerate().filter(|(_, cell)| !cell.is_empty()) {
-        let cells = rows.iter().filter(|row| row.as_slice() != first).filter_map(|row| row.get(at));
-        let below: Vec<&str> = cells.map(String::as_str).filter(|it| !is_missing(it)).collect();
-        if is_typed(cell) || is_missing(cell) || below.contains(&cell.as_str()) {
-            return false;
-        }
-
-        // A name or an id above others of its kind is too likely to be a person's.
-        let is_alike = below.iter().any(|other| !is_typed(other) && shape(other) == shape(cell));
-        if is_alike && cell.contains(|it: char| it.is_uppercase() || it.is_numeric()) {
-            return false;
-        }
-
-        if below.is_empty() || is_alike {
-            votes -= 1;
-        } else if below.iter().all(|other| is_typed(other)) && !cell.contains(|it: char| it.is_ascii_digit()) {
-            votes += 1;
-        }
-    }
-    votes > 0
-}
-
-/// Whether a cell has capitals, small letters and digits.
-fn shape(cell: &str) -> [bool; 3] {
-    [cell.contains(char::is_uppercase), cell.contains(char::is_lowercase), cell.contains(char::is_numeric)]
 }
 
 fn verdict(cell: &str, below: &[&str]) -> Verdict {

@@ -19,10 +19,9 @@ use weft_client::site::ROOT_VOLUME;
 use weft_client::{Ino, Kind, Refusal};
 
 pub use self::columns::{Column, csv_rows};
-use self::describe::Description;
 use self::revise::Revision;
 pub use self::search::Search;
-use self::stored::{Directory, Document, Source, Stored, VersionId, Visibility, follow};
+use self::stored::{Directory, Document, Source, Stored, VersionId, follow};
 pub use self::text::decode as decode_text;
 use crate::error::{At, Error, Result, optional};
 use crate::governance::{INSPECTED, inspect_all};
@@ -97,8 +96,7 @@ impl Catalog {
             return Err(Error::Invalid(format!("{path} is a file or in a snapshot: only directories are listed")));
         }
 
-        let Description { mut entry, mut warnings, has_evident_headers } =
-            describe::describe(&self.fs, &path, newest.unwrap_or(u64::MAX)).await?;
+        let (mut entry, mut warnings) = describe::describe(&self.fs, &path, newest.unwrap_or(u64::MAX)).await?;
         let directory = Directory::of(&self.fs, &dir.volume, dir.found.ino).await?;
         let version = match entry.versions.last() {
             Some(newest) => Some(VersionId::of(&Ledger::open(&self.fs, &path).await?, *newest).await?),
@@ -107,8 +105,7 @@ impl Catalog {
         let source = Some(Source { volume: dir.volume.id().0, version });
 
         let encode = |entry: &Entry| {
-            let document = Document { entry: entry.clone(), directory, source, has_evident_headers };
-            serde_json::to_string(&document).expect("the keys are strings")
+            serde_json::to_string(&Document { entry: entry.clone(), directory, source }).expect("the keys are strings")
         };
         let all = entry.columns.len();
         while encode(&entry).len() > MAX_DOCUMENT && !entry.columns.is_empty() {
@@ -331,9 +328,9 @@ impl Catalog {
     }
 
     /// Adds the caller's access to what each entry describes, and drops the entries whose directory is gone.
-    async fn listed(&self, entries: Vec<(Visibility, Entry)>) -> Result<Vec<Listed>> {
+    async fn listed(&self, entries: Vec<(EntryId, Entry)>) -> Result<Vec<Listed>> {
         let mut slots = BTreeMap::<_, Vec<_>>::new();
-        for (Visibility { id: (slot, dir), .. }, entry) in &entries {
+        for ((slot, dir), entry) in &entries {
             slots.entry(*slot).or_default().push((*dir, entry.versions.last().copied().unwrap_or(0)));
         }
 
@@ -354,10 +351,10 @@ impl Catalog {
         }
 
         let mut listed = Vec::new();
-        for (visibility, mut entry) in entries {
-            let Some(Some(data)) = found.remove(&visibility.id) else { continue };
-            // The servers do this for policies, but not for file permissions.
-            if !data.readable && !visibility.has_evident_headers {
+        for (id, mut entry) in entries {
+            let Some(Some(data)) = found.remove(&id) else { continue };
+            // Columns without a type may be a record. The servers withhold them by policies, but not by permissions.
+            if !data.readable {
                 entry.columns.retain(|column| column.kind.is_some());
             }
             listed.push(Listed { entry, access: data.readable, policies: data.policies });

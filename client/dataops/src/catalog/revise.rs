@@ -9,8 +9,8 @@ use futures::future::{BoxFuture, join_all};
 use weft_client::locate::DirLookup;
 use weft_client::{Ino, SlotId};
 
-use super::stored::{Stored, VersionId, Visibility};
-use super::{Catalog, Entry, describe};
+use super::stored::{Stored, VersionId};
+use super::{Catalog, Entry, EntryId, describe};
 use crate::error::{Error, Result, optional};
 use crate::governance::inspect_all;
 use crate::locate::Outage;
@@ -79,7 +79,7 @@ async fn is_described(ledger: &Ledger, stored: &Stored, version: u64) -> Result<
 
 impl Catalog {
     /// The entries to show, of those that have been followed.
-    pub(super) fn current(&self, entries: Vec<Stored>) -> BoxFuture<'_, Result<Vec<(Visibility, Entry)>>> {
+    pub(super) fn current(&self, entries: Vec<Stored>) -> BoxFuture<'_, Result<Vec<(EntryId, Entry)>>> {
         Box::pin(async move {
             let mut current = Vec::new();
             let mut stale = BTreeMap::<SlotId, Vec<Stored>>::new();
@@ -87,7 +87,7 @@ impl Catalog {
                 if stored.is_stale && !stored.is_gone {
                     stale.entry(stored.id.0).or_default().push(stored);
                 } else if !stored.is_gone && !stored.is_withdrawn {
-                    current.push((stored.visibility(), stored.entry));
+                    current.push((stored.id, stored.entry));
                 }
             }
 
@@ -99,9 +99,7 @@ impl Catalog {
                         requests.push(self.corrected(stored, evidence.get(&stored.id.1).copied().unwrap_or_default()));
                     }
                     let corrected = join_all(requests).await;
-                    current.extend(
-                        some.iter().zip(corrected).filter_map(|(stored, entry)| Some((stored.visibility(), entry?))),
-                    );
+                    current.extend(some.iter().zip(corrected).filter_map(|(stored, entry)| Some((stored.id, entry?))));
                 }
             }
             Ok(current)
@@ -159,7 +157,7 @@ impl Catalog {
                 None | Some(Revision::Keep) => Ok::<_, Error>(known.clone()),
                 Some(Revision::Withdraw) => Ok(None),
                 Some(Revision::Describe(newest)) => {
-                    let entry = describe::describe(&self.fs, &stored.entry.path, newest).await?.entry;
+                    let (entry, _) = describe::describe(&self.fs, &stored.entry.path, newest).await?;
                     Ok(Some(Entry { owner: stored.entry.owner.clone(), ..entry }))
                 }
             }

@@ -32,9 +32,6 @@ pub(super) struct Document {
     /// Missing on a lazy mirror, and if a client of Weft 0.2.1 or earlier stored the entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) source: Option<Source>,
-    /// Otherwise the columns without a type may be a record, and are only for readers. The servers read this key too.
-    #[serde(default)]
-    pub(super) has_evident_headers: bool,
 }
 
 /// The JSON of an entry that is not shown, until a rollback brings back a version that it may describe.
@@ -98,17 +95,9 @@ pub(super) struct Stored {
     /// Whether [`follow`] has found that it may describe the releases of a volume that has left the slot.
     pub(super) is_stale: bool,
     pub(super) is_withdrawn: bool,
-    has_evident_headers: bool,
     listed_at: String,
     directory: Option<Directory>,
     source: Option<Source>,
-}
-
-/// What decides how much of an entry a user sees.
-#[derive(Clone, Copy)]
-pub(super) struct Visibility {
-    pub(super) id: EntryId,
-    pub(super) has_evident_headers: bool,
 }
 
 impl Stored {
@@ -118,7 +107,7 @@ impl Stored {
             Ok(document) => (document, false),
             Err(_) => (serde_json::from_str::<Withdrawn>(&stored.document).ok()?.withdrawn, true),
         };
-        let Document { mut entry, directory, source, has_evident_headers } = document;
+        let Document { mut entry, directory, source } = document;
         if !stored.user.is_empty() {
             entry.owner = stored.user;
         }
@@ -130,15 +119,10 @@ impl Stored {
             is_gone: false,
             is_stale: false,
             is_withdrawn,
-            has_evident_headers,
             listed_at,
             directory,
             source,
         })
-    }
-
-    pub(super) fn visibility(&self) -> Visibility {
-        Visibility { id: self.id, has_evident_headers: self.has_evident_headers }
     }
 
     pub(super) fn is_release(&self) -> bool {
@@ -165,7 +149,7 @@ impl Stored {
     pub(super) fn withdrawal(&self, volume: VolumeId) -> String {
         let entry = Entry { path: self.listed_at.clone(), title: String::new(), ..self.bare_entry() };
         let source = Some(Source { volume: volume.0, version: None });
-        let withdrawn = Document { entry, directory: self.directory, source, has_evident_headers: false };
+        let withdrawn = Document { entry, directory: self.directory, source };
         serde_json::to_string(&Withdrawn { path: (), withdrawn }).expect("the keys are strings")
     }
 
@@ -298,8 +282,7 @@ mod tests {
     fn listed(path: &str, depth: Option<usize>) -> Stored {
         let entry = Entry { path: path.into(), title: path::split(path).1.into(), ..Entry::default() };
         let directory = depth.map(|depth| Directory { born: (BORN.secs, BORN.nanos), depth });
-        let document = Document { entry: entry.clone(), directory, source: None, has_evident_headers: false };
-        let document = serde_json::to_string(&document).unwrap();
+        let document = serde_json::to_string(&Document { entry: entry.clone(), directory, source: None }).unwrap();
         assert_eq!(serde_json::from_str::<Entry>(&document).unwrap(), entry, "released clients read it");
         Stored::parse(CatalogEntry { id: (SlotId(2), Ino(9)), user: String::new(), document }).unwrap()
     }

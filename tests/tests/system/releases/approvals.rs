@@ -68,7 +68,7 @@ fn only_readers_see_a_first_row_that_may_be_a_record() {
     let cluster = Cluster::start_secure(1);
     let admin = cluster.shell();
     admin.run(
-        r"weft user add ben --uids '*' --out ben; weft mkdir /risk; printf 'Ann,insolvent\nBob,sound\n' >a.csv
+        r"weft user add ben --uids '*' --out ben; weft mkdir /risk; printf 'ann,insolvent\n17,2500\n' >a.csv
         weft policy create p --read r:admin --write r:admin --strict; weft policy attach p /risk
         weft dataset publish a.csv /risk/d; weft dataset publish a.csv /derived --input /risk/d@1",
     );

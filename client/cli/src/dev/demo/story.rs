@@ -106,7 +106,7 @@ async fn publish_dataset(sh: &Terminal, cloud: &DevCluster, csv: &str) -> Result
 async fn ask_for_access(sh: &Terminal) -> Result<String, Failure> {
     step("Ben finds it in the catalog, is denied, asks, and is approved")?;
     let read = format!("--context ben cat {DATASET}/@latest/readings.csv");
-    sh.shows("--context ben catalog search celsius", DATASET).await?;
+    sh.shows("--context ben catalog search readings", DATASET).await?;
     sh.denied(&read).await?;
 
     sh.shows(&format!("--context ben access request {DATASET} --reason 'to predict failures' --for 14d"), "id 1")

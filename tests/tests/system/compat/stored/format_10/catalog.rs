@@ -22,7 +22,7 @@ pub(super) async fn assert_intact(clusters: &Clusters) {
     assert_eq!([entry.kind, entry.title, entry.description], ["dataset", "Consumer loans", "All loans since 2020."]);
     assert_eq!(entry.tags, ["credit"]);
     assert_eq!(entry.versions, [1]);
-    assert!(entry.columns.is_empty(), "the entry does not say whether they are a record");
+    assert!(entry.columns.is_empty(), "they may be a record");
 
     let entry = Catalog::new(clusters.login("anna").await).show("/risk/loans").await.unwrap().entry;
     assert_eq!(entry.columns.into_iter().map(|column| column.name).collect::<Vec<_>>(), ["customer_id", "amount"]);
