@@ -313,6 +313,7 @@ impl SiteCommand {
                 FeatureLevel::REFERENCES
             }
             SiteCommand::GovernFrom { .. } => FeatureLevel::REFERENCES,
+            SiteCommand::Govern { change: Change::ApproveProposal { .. }, .. } => FeatureLevel::REFERENCES,
             SiteCommand::Trash(_) => FeatureLevel::BACKUP,
             SiteCommand::Promotion(_) | SiteCommand::CreateVolumeInOwnGroup { .. } => FeatureLevel::REFERENCES,
             SiteCommand::AdvanceIds { .. }

@@ -72,42 +72,49 @@ impl Proposal {
         Ok(Comparison { current: optional(show(Ref::Alias(self.alias.clone())).await)?, proposed })
     }
 
-    /// Approves, denies or withdraws it. An approval first moves the alias, so one that is interrupted stays pending.
+    /// Approves, denies or withdraws it. An approval is final before the alias moves. If it is interrupted, the proposal
+    /// stays pending, and approving it again completes it.
     pub async fn decide(&self, fs: &Fs, state: RequestState) -> Result<Proposal> {
         let Request { id, path, .. } = &self.request;
-        let mut moved = None;
         // In any other case the cluster refuses, and says why.
         if state == RequestState::Approved && self.may_decide && self.request.state == RequestState::Pending.name() {
-            self.compare(fs).await?;
-            // Its author may have withdrawn or replaced it since it was listed.
-            let is_open = |now: &Proposal| now.request.id == *id && now.request.state == self.request.state;
-            if list(fs).await?.iter().any(is_open) {
-                let releases = Releases::at(fs.clone(), path).await?;
-                moved = Some(releases.alias(path, &self.alias, Some(self.version), None).await?);
-            }
+            Box::pin(self.approve_and_move(fs)).await?;
         }
-
-        let decided = fs.client().govern(Change::DecideProposal { id: *id, state }).await;
-        if decided.is_err()
-            && let Some(moved) = moved
-        {
-            Box::pin(self.undo_if_closed(fs, moved.previous)).await?;
-        }
-        decided?;
+        fs.client().govern(Change::DecideProposal { id: *id, state }).await?;
 
         let found = list(fs).await?.into_iter().find(|proposal| proposal.request.id == *id);
-        found.ok_or_else(|| Error::NotFound(format!("proposal {id} was decided, but you no longer see it")))
+        let found =
+            found.ok_or_else(|| Error::NotFound(format!("proposal {id} was decided, but you no longer see it")))?;
+        if found.request.state != state.name() {
+            let alias = &self.alias;
+            return Err(Error::Conflict(format!(
+                "proposal {id} was approved already, and is now closed: check whether {path}@{alias} has moved"
+            )));
+        }
+        Ok(found)
     }
 
-    /// Moves the alias back if a withdrawal or a denial has overtaken the approval.
-    async fn undo_if_closed(&self, fs: &Fs, previous: Option<u64>) -> Result<()> {
-        let Request { id, path, .. } = &self.request;
-        let closed = [RequestState::Revoked.name(), RequestState::Denied.name()];
-        let is_closed = list(fs).await?.iter().any(|now| now.request.id == *id && closed.contains(&now.request.state));
-        if is_closed {
-            Releases::at(fs.clone(), path).await?.alias(path, &self.alias, previous, Some(self.version)).await?;
+    async fn approve_and_move(&self, fs: &Fs) -> Result<()> {
+        let Proposal { request: Request { id, path, .. }, alias, version, .. } = self;
+        self.compare(fs).await?;
+        let releases = Releases::at(fs.clone(), path).await?;
+
+        let mut remedy = format!("`weft access approve {id}` moves it");
+        let approved = fs.client().govern(Change::ApproveProposal { id: *id }).await;
+        if let Err(error) = approved {
+            if !matches!(error.refusal(), Some(Refusal::UpgradeRequired { .. } | Refusal::Invalid { .. })) {
+                return Err(error.into());
+            }
+            // Below feature level 12 only closing it makes an approval final. A closed one is refused again.
+            fs.client().govern(Change::DecideProposal { id: *id, state: RequestState::Approved }).await?;
+            remedy = format!("set it to version {version}");
         }
-        Ok(())
+
+        let moved = releases.alias(path, alias, Some(*version), None).await;
+        moved.map(drop).map_err(|error| {
+            let why = format!("proposal {id} is approved, but {path}@{alias} may not have moved ({error}): {remedy}");
+            if error.is_denied() { Error::Denied(why) } else { Error::Conflict(why) }
+        })
     }
 }
 

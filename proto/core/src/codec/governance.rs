@@ -81,6 +81,7 @@ code_enum!(Change {
     100 => SetAuditArchive { retention_s, max_records },
     101 => AgeAuditArchive { age_s },
     102 => TrimAuditArchive { accesses },
+    110 => ApproveProposal { id },
 });
 code_enum!(GovernAsk {
     1 => Change(change),

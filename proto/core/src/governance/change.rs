@@ -103,6 +103,8 @@ pub enum Change {
     AgeAuditArchive { age_s: u64 },
     /// Drops a batch of the archived accesses beyond this many. Nodes only; needs feature level 12.
     TrimAuditArchive { accesses: u64 },
+    /// Approves a proposal for good, and leaves it pending until `DecideProposal`. Needs feature level 12.
+    ApproveProposal { id: u64 },
 }
 
 impl Change {
@@ -196,6 +198,7 @@ pub(crate) fn apply_from(
         Change::DeleteTenant { name } => cx.delete_tenant(name)?,
         Change::Propose(change) => proposals::create(&mut cx, change)?,
         Change::DecideProposal { id, state } => proposals::decide(&mut cx, *id, *state)?,
+        Change::ApproveProposal { id } => proposals::approve(&mut cx, *id)?,
         Change::DecideLift { id, state } => lifts::decide(&mut cx, *id, *state)?,
         Change::Readmit { name } => sign_in::readmit(&mut cx, name)?,
         _ if cx.author.is_some() => return Err(refused("only nodes make this change".into())),

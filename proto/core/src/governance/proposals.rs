@@ -1,6 +1,7 @@
 //! Proposals to move a [protected](super::protection) alias. They share their numbers with the requests for access.
 //!
-//! An approver's client moves the alias, and then records the approval here.
+//! An approver's client records the approval, moves the alias, and closes the proposal. In between, the proposal is
+//! pending and has `decided_by`: it keeps its version from pruning, and can end only as approved.
 
 use super::change::{Context, invalid, refused};
 use super::requests::RequestState;
@@ -112,9 +113,7 @@ pub(super) fn create(cx: &mut Context<'_, '_>, change: &AliasMove) -> Result<(),
     let pending: Vec<_> = all.iter().filter(|old| old.user == user.id && old.state == RequestState::Pending).collect();
     match pending.iter().find(|old| old.change.path == change.path && old.change.alias == change.alias) {
         Some(old) if old.change == *change => return Ok(()),
-        Some(old) => {
-            store(cx, &Proposal { state: RequestState::Revoked, decided_by: user.name.clone(), ..(*old).clone() })?;
-        }
+        Some(old) => close(cx, (*old).clone(), RequestState::Revoked)?,
         None if pending.len() >= MAX_PENDING_PER_USER => {
             return Err(invalid(format!("you have {MAX_PENDING_PER_USER} pending proposals: revoke some")));
         }
@@ -138,7 +137,7 @@ pub(super) fn create(cx: &mut Context<'_, '_>, change: &AliasMove) -> Result<(),
         state: RequestState::Pending,
         decided_by: String::new(),
     };
-    store(cx, &proposal)
+    store(cx, &proposal, "made")
 }
 
 /// Returns the proposal's tenant.
@@ -156,7 +155,23 @@ fn check(view: &dyn View, user: &Principal, change: &AliasMove) -> Result<Tenant
     Ok(if volume.tenant.0 == 0 { user.tenant } else { volume.tenant })
 }
 
+pub(super) fn approve(cx: &mut Context<'_, '_>, id: u64) -> Result<(), Fail> {
+    let mut proposal = decidable(cx, id, RequestState::Approved)?;
+    if !proposal.decided_by.is_empty() {
+        return Ok(());
+    }
+
+    proposal.decided_by = cx.user()?.name.clone();
+    store(cx, &proposal, RequestState::Approved.name())
+}
+
 pub(super) fn decide(cx: &mut Context<'_, '_>, id: u64, state: RequestState) -> Result<(), Fail> {
+    let proposal = decidable(cx, id, state)?;
+    if proposal.state == state { Ok(()) } else { close(cx, proposal, state) }
+}
+
+/// A proposal that the caller may bring into this state. It is pending, or in that state already.
+fn decidable(cx: &mut Context<'_, '_>, id: u64, state: RequestState) -> Result<Proposal, Fail> {
     use RequestState::{Approved, Denied, Pending, Revoked};
     let user = cx.user()?.clone();
     let found = records::get::<Proposal>(cx.out, &keys::site_proposal(id))?;
@@ -170,17 +185,30 @@ pub(super) fn decide(cx: &mut Context<'_, '_>, id: u64, state: RequestState) -> 
     match (proposal.state, state) {
         _ if !allowed && user.id == proposal.user => Err(refused("a proposal is never decided by its author".into())),
         _ if !allowed => Err(refused(format!("only the approvers of its alias decide proposal {id}"))),
-        (was, _) if was == state => Ok(()),
-        (Pending, Approved | Denied | Revoked) => store(cx, &Proposal { state, decided_by: user.name, ..proposal }),
+        (was, _) if was == state => Ok(proposal),
+        (Pending, Approved | Denied | Revoked) => Ok(proposal),
         (was, _) => Err(invalid(format!("proposal {id} is {} already", was.name()))),
     }
 }
 
-fn store(cx: &mut Context<'_, '_>, proposal: &Proposal) -> Result<(), Fail> {
-    let Proposal { id, name, state, change: AliasMove { path, alias, version, message, .. }, .. } = proposal;
+fn close(cx: &mut Context<'_, '_>, mut proposal: Proposal, state: RequestState) -> Result<(), Fail> {
+    // Its alias may be moving, and the approval is in the audit trail.
+    if !proposal.decided_by.is_empty() {
+        proposal.state = RequestState::Approved;
+        cx.out.put(keys::site_proposal(proposal.id), codec::encode(&proposal));
+        return Ok(());
+    }
+
+    proposal.state = state;
+    proposal.decided_by = cx.user()?.name.clone();
+    store(cx, &proposal, state.name())
+}
+
+fn store(cx: &mut Context<'_, '_>, proposal: &Proposal, act: &str) -> Result<(), Fail> {
+    let Proposal { id, name, change: AliasMove { path, alias, version, message, .. }, .. } = proposal;
     cx.out.put(keys::site_proposal(*id), codec::encode(proposal));
 
-    let action = format!("proposal-{}", if *state == RequestState::Pending { "made" } else { state.name() });
+    let action = format!("proposal-{act}");
     let event = cx.event(proposal.tenant, &action, format!("proposal {id} of {name}, to {version}: {message}"));
     audit::append(cx, audit::Event { path: format!("{path}/@{alias}"), ..event })
 }

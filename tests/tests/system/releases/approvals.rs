@@ -82,3 +82,32 @@ fn only_readers_see_a_first_row_that_may_be_a_record() {
         assert_eq!(admin.json(&show)["columns"][1]["name"], "insolvent");
     }
 }
+
+#[test]
+fn an_approval_is_final_before_the_alias_moves_and_can_be_resumed() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        "weft user add olga --uids '*' --out olga; weft volume create v
+        for n in 1 2; do echo $n >f; weft model publish f /v/m; done
+        weft policy create p --read 'r:admin | u:olga' --write r:admin; weft policy attach p /v/m
+        for alias in a b; do
+            weft model protect /v/m $alias --approvers u:olga; weft model propose /v/m $alias 1 -m ready
+        done",
+    );
+
+    // The policy interrupts both approvals.
+    let olga = admin.clone().with("WEFT_CREDENTIAL", admin.directory.join("olga"));
+    for id in [1, 2] {
+        olga.fails(&format!("weft access approve {id}"), "is approved, but");
+    }
+    admin.fails("weft access revoke 2", "approved already");
+
+    admin.run("weft policy set p --write 'r:admin | u:olga'");
+    assert_eq!(olga.json("weft access approve 1 --json")["state"], "approved");
+    assert_eq!(olga.run("weft cat /v/m/@a/f"), "1");
+
+    olga.run("weft model alias /v/m a 2; weft access approve 1");
+    assert_eq!(olga.run("weft cat /v/m/@a/f"), "2");
+    assert_eq!(admin.run("weft audit").matches("proposal-approved").count(), 2);
+}
