@@ -373,6 +373,9 @@ pub(crate) struct ServeArgs {
     /// Callers need an access key, as `Authorization: Bearer KEY:SECRET`, and the right to read the model
     #[arg(long)]
     pub(crate) require_key: bool,
+    /// Under a strict policy, let the model server listen on a port, where the users of this machine need no key
+    #[arg(long)]
+    pub(crate) allow_local_users: bool,
     /// Send this alias or version a copy of each request, and discard its answers
     #[arg(long, value_name = "ALIAS")]
     pub(crate) shadow: Option<Ref>,
@@ -382,7 +385,7 @@ pub(crate) struct ServeArgs {
     /// The directory of the topics
     #[arg(long, value_name = "PATH", env = "WEFT_STREAMS", default_value = DEFAULT_STREAMS)]
     pub(crate) streams: String,
-    /// The model server, which listens on 127.0.0.1:{port} and loads {dir}. Default: MLflow's
+    /// The model server, which listens on 127.0.0.1:{port} or the Unix socket {socket}, and loads {dir}. Default: MLflow's
     #[arg(last = true)]
     pub(crate) command: Vec<String>,
 }

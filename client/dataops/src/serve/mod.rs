@@ -15,6 +15,7 @@ mod proxy;
 mod route;
 mod server;
 mod supervisor;
+mod transport;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -61,7 +62,7 @@ pub struct ServeOptions {
     pub routes: Option<Routes>,
     /// The path that answers with 2xx while a server is ready. `None` asks for `/ping`, and accepts that it is unknown.
     pub ready: Option<String>,
-    /// The server's command line, with `{dir}`, `{port}` and `{replica}`. Empty for MLflow's.
+    /// The server's command line, with `{dir}`, `{replica}`, and `{port}` or `{socket}`. Empty for MLflow's.
     pub command: Vec<String>,
     /// How long a server may take to become ready.
     pub start_timeout: Duration,
@@ -81,6 +82,8 @@ pub struct ServeSettings {
     pub require_key: Option<ConnectOptions>,
     /// Serves such a version without TLS although the port is not on loopback.
     pub allow_plaintext: bool,
+    /// Lets the servers of such a version listen on loopback ports, where local users need no key.
+    pub allow_local_users: bool,
     /// A version that gets a copy of each request. Its answers are discarded.
     pub shadow: Option<Ref>,
     /// Gets a record of each request and answer, also of the shadow's.
@@ -96,6 +99,7 @@ impl Default for ServeSettings {
             tls: None,
             require_key: None,
             allow_plaintext: false,
+            allow_local_users: false,
             shadow: None,
             log: None,
         }
@@ -199,8 +203,15 @@ pub async fn serve_with(
     let words = &options.command;
     let launch =
         Launch { words, ready, start_timeout: options.start_timeout, proxy: &proxy, started: Vec::new().into() };
-    let replicas = settings.replicas;
-    let context = Context { models, path: &ledger.path, launch, replicas, drain_timeout: limits.drain, report };
+    let context = Context {
+        models,
+        path: &ledger.path,
+        launch,
+        replicas: settings.replicas,
+        allow_local_users: settings.allow_local_users,
+        drain_timeout: limits.drain,
+        report,
+    };
     let mut supervisor = Supervisor::new(&context, arms);
     let mut stop = std::pin::pin!(stop);
     let mut result = loop {

@@ -7,12 +7,13 @@ use std::process::Stdio;
 use tempfile::TempDir;
 use tokio::process::Command;
 
+use super::transport::Socket;
 use crate::cache;
 use crate::env::Environment;
 use crate::error::{At, Error, Result, blocking};
 use crate::release::{Ref, Reference, Releases};
 
-const MLFLOW: &str = "models serve --model-uri {dir} --host 127.0.0.1 --port {port} --env-manager local";
+const MLFLOW: &str = "models serve --model-uri {dir} --port {port} --env-manager local";
 /// Copies of Weft 0.2 have another prefix. They are not locked, and may be in use.
 const PREFIX: &str = "version-";
 
@@ -48,10 +49,19 @@ impl Model {
     }
 
     /// The command of one replica. Without `words`, it is MLflow's.
-    pub(super) fn command(&self, words: &[String], port: u16, replica: usize) -> Result<Command> {
+    pub(super) fn command(
+        &self,
+        words: &[String],
+        port: u16,
+        socket: Option<&Socket>,
+        replica: usize,
+    ) -> Result<Command> {
         let dir = self.copy.path();
         let fill = |word: &str| {
-            let word = word.replace("{port}", &port.to_string()).replace("{replica}", &replica.to_string());
+            let mut word = word.replace("{port}", &port.to_string()).replace("{replica}", &replica.to_string());
+            if let Some(socket) = socket {
+                word = word.replace("{socket}", &socket.path.to_string_lossy());
+            }
             word.replace("{dir}", &dir.to_string_lossy())
         };
 
@@ -65,6 +75,11 @@ impl Model {
             None if dir.join("MLmodel").exists() => {
                 let mut command = self.environment.tool("mlflow")?;
                 command.args(MLFLOW.split(' ').map(fill));
+                match socket {
+                    // MLflow has no option for a socket. It runs gunicorn or, in later versions, uvicorn.
+                    Some(socket) => command.arg("--host").arg(socket.host()).env("UVICORN_UDS", &socket.path),
+                    None => command.args(["--host", "127.0.0.1"]),
+                };
                 command
             }
             None => {
@@ -75,7 +90,10 @@ impl Model {
 
         command.stdin(Stdio::null()).stdout(std::io::stderr());
         command.env("WEFT_MODEL_DIR", dir).env("WEFT_MODEL_VERSION", self.version.to_string());
-        command.env("WEFT_MODEL_PORT", port.to_string()).env("WEFT_MODEL_REPLICA", replica.to_string());
+        command.env("WEFT_MODEL_REPLICA", replica.to_string());
+        if socket.is_none() {
+            command.env("WEFT_MODEL_PORT", port.to_string());
+        }
         Ok(command)
     }
 }

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::health::Condition;
 use super::supervisor::Id;
+use super::transport::Socket;
 
 pub(super) struct Pool {
     pub(super) id: Id,
@@ -25,7 +26,9 @@ pub(super) struct Pool {
 
 /// One server, as requests see it.
 pub(super) struct Replica {
+    /// With a socket, it only identifies the replica.
     pub(super) addr: SocketAddr,
+    pub(super) socket: Option<Socket>,
     authority: Authority,
     pub(super) activity: Mutex<Activity>,
 }
@@ -97,9 +100,9 @@ impl Pool {
 }
 
 impl Replica {
-    pub(super) fn new(addr: SocketAddr) -> Replica {
+    pub(super) fn new(addr: SocketAddr, socket: Option<Socket>) -> Replica {
         let authority = addr.to_string().parse().expect("an address is an authority");
-        Replica { addr, authority, activity: Mutex::default() }
+        Replica { addr, socket, authority, activity: Mutex::default() }
     }
 
     pub(super) fn uri(&self, path: PathAndQuery) -> Uri {

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Request, Response, StatusCode, header};
@@ -26,8 +27,9 @@ use super::keys::{Keys, Rejection};
 use super::log::{Call, Log, Outcome};
 use super::metrics::{Metrics, of};
 use super::policies::Policies;
-use super::pool::{Lease, Pool};
+use super::pool::{Lease, Pool, Replica};
 use super::route::choose;
+use super::transport::{SendError, Sent};
 
 /// Shorter than the keep-alive of common model servers, so that no request is sent on a connection that they close.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,7 +46,7 @@ pub(super) struct Proxy {
     /// `None` without a shadow.
     shadow: Option<RwLock<Option<Arc<Pool>>>>,
     pub(super) metrics: Metrics,
-    pub(super) client: Client<HttpConnector, Body>,
+    client: Client<HttpConnector, Body>,
     pub(super) keys: Keys,
     pub(super) policies: Policies,
     pub(super) log: Option<Arc<Log>>,
@@ -95,6 +97,20 @@ impl Proxy {
             (None, Some(shadow)) => *shadow.write() = pool,
             (None, None) => {}
         }
+    }
+
+    pub(super) fn send(&self, replica: &Replica, request: Request<Body>) -> BoxFuture<'static, Sent> {
+        if let Some(socket) = &replica.socket {
+            return socket.send(request);
+        }
+
+        let response = self.client.request(request);
+        Box::pin(async move {
+            response.await.map_err(|error| match error.is_connect() {
+                true => SendError::Connect(error.to_string()),
+                false => SendError::Exchange(error.to_string()),
+            })
+        })
     }
 
     async fn answer(
@@ -224,23 +240,18 @@ impl Proxy {
     }
 
     /// Tries another replica only if the first cannot have failed because of this request.
-    async fn forward(
-        &self,
-        request: &mut Forward,
-        pool: &Pool,
-        lease: &mut Lease,
-    ) -> Result<Response<Incoming>, hyper_util::client::legacy::Error> {
-        let error = match self.client.request(request.to(lease)).await {
+    async fn forward(&self, request: &mut Forward, pool: &Pool, lease: &mut Lease) -> Sent {
+        let error = match self.send(&lease.replica, request.to(lease)).await {
             Err(error) if request.payload.whole().is_some() => error,
             result => return result,
         };
 
-        let is_blameless = error.is_connect() || lease.replica.activity.lock().was_stopped;
+        let is_blameless = matches!(error, SendError::Connect(_)) || lease.replica.activity.lock().was_stopped;
         let Some(other) = is_blameless.then(|| pool.lease(Some(lease.replica.addr))).flatten() else {
             return Err(error);
         };
         *lease = other;
-        self.client.request(request.to(lease)).await
+        self.send(&lease.replica, request.to(lease)).await
     }
 }
 

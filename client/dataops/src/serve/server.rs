@@ -17,6 +17,7 @@ use super::model::Model;
 use super::pool::Replica;
 use super::processes::Processes;
 use super::proxy::Proxy;
+use super::transport::{SendError, Socket, Transport};
 use crate::env::start_error;
 use crate::error::{Error, Result};
 
@@ -50,9 +51,15 @@ pub(super) struct Server {
 
 impl Launch<'_> {
     /// Starts a server, and waits until it is ready.
-    pub(super) async fn start(&self, model: &Model, nth: usize, is_shadow: bool) -> Result<Server> {
-        let replica = self.new_replica()?;
-        let mut command = model.command(self.words, replica.addr.port(), nth)?;
+    pub(super) async fn start(
+        &self,
+        model: &Model,
+        transport: Transport,
+        nth: usize,
+        is_shadow: bool,
+    ) -> Result<Server> {
+        let replica = self.new_replica(transport)?;
+        let mut command = model.command(self.words, replica.addr.port(), replica.socket.as_ref(), nth)?;
         if is_shadow {
             // SAFETY: the closure only makes system calls, which are async-signal-safe.
             unsafe { command.pre_exec(|| Ok(rustix::process::nice(SHADOW_NICENESS).map(drop)?)) };
@@ -128,19 +135,19 @@ impl Launch<'_> {
         let mut request = Request::new(full(Bytes::new()));
         *request.uri_mut() = replica.uri(self.path());
 
-        let response = self.proxy.client.request(request);
+        let response = self.proxy.send(replica, request);
         Box::pin(async move {
             match timeout(PROBE_LIFETIME, response).await.map(|it| it.map(|response| response.status())) {
                 Ok(Ok(status)) if status.is_success() || may_be_unknown && unknown.contains(&status) => Probe::Passed,
                 Ok(Ok(status)) => Probe::Failed(status.to_string()),
-                Ok(Err(error)) if error.is_connect() => Probe::Failed("it does not listen".into()),
+                Ok(Err(SendError::Connect(_))) => Probe::Failed("it does not listen".into()),
                 Ok(Err(_)) => Probe::Failed("it closes the connection".into()),
                 Err(_) => Probe::Unanswered,
             }
         })
     }
 
-    fn new_replica(&self) -> Result<Arc<Replica>> {
+    fn new_replica(&self, transport: Transport) -> Result<Arc<Replica>> {
         let mut started = self.started.lock();
         started.retain(|replica| replica.strong_count() > 0);
         let is_taken = |addr: SocketAddr| started.iter().filter_map(Weak::upgrade).any(|replica| replica.addr == addr);
@@ -152,7 +159,9 @@ impl Launch<'_> {
                 addr => break addr,
             }
         };
-        let replica = Arc::new(Replica::new(addr));
+        let socket = if transport == Transport::Socket { Some(Socket::new(addr.port())?) } else { None };
+
+        let replica = Arc::new(Replica::new(addr, socket));
         started.push(Arc::downgrade(&replica));
         Ok(replica)
     }

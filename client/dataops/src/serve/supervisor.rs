@@ -22,7 +22,8 @@ use super::metrics::of;
 use super::model::Model;
 use super::policies::VersionWatch;
 use super::pool::Pool;
-use super::server::Launch;
+use super::server::{Launch, Server};
+use super::transport::Transport;
 use crate::error::{Error, Result};
 use crate::release::{Ledger, Ref, Releases};
 
@@ -30,6 +31,8 @@ use crate::release::{Ledger, Ref, Releases};
 const SHORT_DRAIN: Duration = Duration::from_secs(5);
 /// How often a version's policies and erasure are checked.
 const POLICY_INTERVAL: Duration = Duration::from_millis(250);
+const OPEN_PORT: &str = "it is under a strict policy, and its server's port would answer every local user: let the \
+    server listen on the Unix socket {socket} instead of {port}, or pass --allow-local-users";
 
 /// A version. Its number alone would also be that of another, once the path is deleted and published again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -102,6 +105,7 @@ pub(super) struct Context<'a> {
     pub(super) path: &'a str,
     pub(super) launch: Launch<'a>,
     pub(super) replicas: usize,
+    pub(super) allow_local_users: bool,
     pub(super) drain_timeout: Duration,
     pub(super) report: &'a dyn Fn(Event),
 }
@@ -249,11 +253,10 @@ impl Keeper<'_> {
     async fn run(self) {
         let mut version = VersionWatch::new(self.context.models.fs(), self.context.path, self.key.version);
         let Some(model) = self.until_stopped(self.fetch(&mut version)).await else { return };
-        self.pool.untried.store(self.context.replicas, Ordering::Relaxed);
 
         // An erasure drops the servers, which kills them without a drain, and then the copy.
         tokio::select! {
-            _ = join_all((0..self.context.replicas).map(|nth| self.keep_replica(&model, nth))) => {}
+            () = Box::pin(self.keep_replicas(&model)) => {}
             () = Box::pin(self.until_erased(&mut version, &model)) => {}
         }
     }
@@ -308,11 +311,42 @@ impl Keeper<'_> {
         }
     }
 
+    /// Starts over when a policy changes the transport. The servers on ports are then killed without a drain.
+    async fn keep_replicas(&self, model: &Model) {
+        loop {
+            let transport = self.transport();
+            let changed = async {
+                while self.transport() == transport {
+                    sleep(POLICY_INTERVAL).await;
+                }
+            };
+
+            self.pool.untried.store(self.context.replicas, Ordering::Relaxed);
+            tokio::select! {
+                _ = join_all((0..self.context.replicas).map(|nth| self.keep_replica(model, transport, nth))) => return,
+                () = changed, if transport != Some(Transport::Socket) => {}
+            }
+
+            self.pool.clear();
+            self.tell(Change::Condition);
+            self.announce_start();
+        }
+    }
+
+    fn transport(&self) -> Option<Transport> {
+        Transport::choose(self.context.launch.words, self.pool.needs_key() && !self.context.allow_local_users)
+    }
+
+    async fn start(&self, model: &Model, transport: Option<Transport>, nth: usize) -> Result<Server> {
+        let transport = transport.ok_or_else(|| Error::Denied(OPEN_PORT.into()))?;
+        self.context.launch.start(model, transport, nth, self.key.is_shadow).await
+    }
+
     /// Returns once the version is stopped.
-    async fn keep_replica(&self, model: &Model, nth: usize) -> Option<()> {
+    async fn keep_replica(&self, model: &Model, transport: Option<Transport>, nth: usize) -> Option<()> {
         let Context { launch, drain_timeout, .. } = self.context;
         let mut backoff = Backoff::default();
-        let mut started = self.until_stopped(launch.start(model, nth, self.key.is_shadow)).await?;
+        let mut started = self.until_stopped(self.start(model, transport, nth)).await?;
         self.pool.untried.fetch_sub(1, Ordering::Relaxed);
 
         loop {
@@ -335,7 +369,7 @@ impl Keeper<'_> {
 
             self.until_stopped(sleep_until(retry_at)).await?;
             self.announce_start();
-            started = self.until_stopped(launch.start(model, nth, self.key.is_shadow)).await?;
+            started = self.until_stopped(self.start(model, transport, nth)).await?;
         }
     }
 

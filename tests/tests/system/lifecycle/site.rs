@@ -21,8 +21,10 @@ use super::ways::HUB;
 
 /// A model server that answers with the model's one file. A minimal Debian system has Perl.
 pub(crate) const SERVER: &str = r#"use IO::Socket::INET;
-my ($dir, $port) = @ARGV;
-my $listener = IO::Socket::INET->new(LocalAddr => "127.0.0.1:$port", Listen => 16, ReuseAddr => 1) or die;
+use IO::Socket::UNIX;
+my ($dir, $at) = @ARGV;
+my $listener = ($at =~ /\D/ ? IO::Socket::UNIX->new(Local => $at, Listen => 16)
+    : IO::Socket::INET->new(LocalAddr => "127.0.0.1:$at", Listen => 16, ReuseAddr => 1)) or die;
 open my $file, "<", "$dir/answer" or die;
 my $answer = <$file>;
 $SIG{PIPE} = "IGNORE";
@@ -144,7 +146,7 @@ impl Site {
         for command in [
             format!("weft gateway --s3 :{s3_port} --kafka :{kafka_port} --streams /{MAIN}/{STREAMS} {api}"),
             format!(
-                "weft model serve /{MAIN}/{MODELS} --listen :{endpoint_port} -- perl $PWD/server.pl {{dir}} {{port}}"
+                "weft model serve /{MAIN}/{MODELS} --listen :{endpoint_port} -- perl $PWD/server.pl {{dir}} {{socket}}"
             ),
         ] {
             script.0.push(format!("{command} &"));

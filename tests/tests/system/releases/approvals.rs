@@ -17,7 +17,8 @@ fn an_endpoint_follows_approvals_policies_and_erasures() {
         weft policy create p --read r:admin --write r:admin; weft policy attach p /v/m",
     );
 
-    let endpoint = Endpoint::start(shell, "/v/m", &format!("--log-topic calls {COMMAND} 2>warnings"));
+    let on_socket = COMMAND.replace("{port}", "{socket}");
+    let endpoint = Endpoint::start(shell, "/v/m", &format!("--log-topic calls {on_socket} 2>warnings"));
     let status = |headers: &str| endpoint.post("/", headers, "").status;
     endpoint.wait_for_version(ECHO, 2);
     assert_eq!(shell.run("stat -c %a .cache/serve/*; grep -c -e --strict warnings"), "700\n1");
@@ -34,10 +35,21 @@ fn an_endpoint_follows_approvals_policies_and_erasures() {
     });
     let consume = || shell.run("weft --credential ben stream consume calls --from-beginning || echo closed");
     assert_ne!(consume(), "closed");
+    let on_port = Endpoint::start(shell, "/v/m", COMMAND);
+    let server = on_port.server();
+
     shell.run("weft policy set p --strict");
     wait_for("the need for a key", || status("") == 401);
     assert_eq!([status(&admin), status(&ben)], [200, 403]);
     wait_for("the log to inherit", || consume() == "closed");
+
+    assert_eq!(shell.run("stat -c %a $(dirname $(cat socket))"), "700");
+    wait_for("the end of the server on a port", || std::fs::read_link(format!("/proc/{server}/exe")).is_err());
+    drop(on_port);
+    shell.fails(&format!("weft model serve /v/m --listen :0 {COMMAND}"), "--allow-local-users");
+    let allowed = Endpoint::start(shell, "/v/m", &format!("--allow-local-users {COMMAND}"));
+    wait_for("an answer from a port", || allowed.post("/", &admin, "").status == 200);
+    drop(allowed);
 
     shell.run("weft model erase /v/m@1 --reason request");
     wait_for("the end of the erased version", || status(&admin) == 503 && shell.run("ls .cache/serve").is_empty());

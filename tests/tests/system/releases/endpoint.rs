@@ -12,7 +12,7 @@ use weft_tests::{Shell, ends, free_port, signal, wait_for};
 /// Answers with the content of `answer` and the request's body. `/slow` waits for the file that the body names.
 /// While `hung.PID` or `broken.PID` exists, that server hangs or fails.
 const SERVER: &str = r#"
-import http.server, os, signal, sys, time
+import http.server, os, signal, socketserver, sys, time
 def leave(*args):
     time.sleep(1)
     open(f"left.{os.getpid()}", "w")
@@ -39,6 +39,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
     do_GET = do_POST
     def log_message(self, *args):
         pass
+if not sys.argv[2].isdigit():
+    open("socket", "w").write(sys.argv[2])
+    socketserver.ThreadingUnixStreamServer(sys.argv[2], Handler).serve_forever()
 http.server.ThreadingHTTPServer.request_queue_size = 128
 http.server.ThreadingHTTPServer(("127.0.0.1", int(sys.argv[2])), Handler).serve_forever()
 "#;
