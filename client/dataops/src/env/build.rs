@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
 
+use rustix::fs::Mode;
+use rustix::process::umask;
 use tokio::process::Command;
 
 use super::lock::{self, PYTHON_VERSION, Tool};
@@ -58,7 +60,7 @@ pub(super) async fn build(
         recorded => recorded.clone(),
     };
 
-    let builder = Builder { dir, source: &source, file };
+    let builder = Builder { dir, source: &source, file, is_private };
     match lock::tool(file, &text) {
         Some(Tool::Conda) => return builder.conda(&text).await,
         Some(Tool::UvProject) => run(builder.uv(python).args(["sync", "--frozen", "--no-install-workspace"])).await?,
@@ -71,12 +73,27 @@ struct Builder<'a> {
     dir: &'a Path,
     source: &'a Path,
     file: &'a str,
+    is_private: bool,
 }
 
 impl Builder<'_> {
+    /// The tools create the environment's directory themselves, and unpack its packages in their own caches too.
+    fn installer(&self, program: &str) -> Command {
+        let mut command = Command::new(program);
+        if self.is_private {
+            let restrict = || {
+                umask(Mode::RWXG | Mode::RWXO);
+                Ok(())
+            };
+            // SAFETY: the closure makes one system call, which is async-signal-safe.
+            unsafe { command.pre_exec(restrict) };
+        }
+        command
+    }
+
     /// Without a recorded version, the user's own setting chooses the interpreter.
     fn uv(&self, python: Option<String>) -> Command {
-        let mut uv = Command::new("uv");
+        let mut uv = self.installer("uv");
         for name in UV_OVERRIDES {
             uv.env_remove(name);
         }
@@ -101,7 +118,7 @@ impl Builder<'_> {
         let name = Path::new(self.file).with_file_name(lock::conda_name(self.file, text));
         std::fs::write(self.source.join(&name), text).at(self.source)?;
 
-        let mut create = Command::new("micromamba");
+        let mut create = self.installer("micromamba");
         create.args(["create", "--yes", "--quiet", "--always-copy", "--prefix"]).arg(self.dir).arg("--file").arg(&name);
         run(create.current_dir(self.source).env("PYTHONNOUSERSITE", "1").env_remove("PYTHONPATH")).await?;
 

@@ -123,3 +123,17 @@ fn an_approval_is_final_before_the_alias_moves_and_can_be_resumed() {
     assert_eq!(olga.run("weft cat /v/m/@a/f"), "2");
     assert_eq!(admin.run("weft audit").matches("proposal-approved").count(), 2);
 }
+
+#[test]
+fn a_governed_environment_is_private_while_it_is_built() {
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell();
+    shell.run(
+        r"echo greeting==1.0 >requirements.txt; weft env publish requirements.txt /e --python 3.12
+        weft policy create p --read r:admin --write r:admin; weft policy attach p /e
+        mkdir bin; printf '#!/bin/sh\nmkdir $VIRTUAL_ENV; touch $VIRTUAL_ENV/package; exit 1\n' >bin/uv; chmod +x bin/uv",
+    );
+
+    shell.fails("umask 022; PATH=$PWD/bin:$PATH weft env run /e@1 -- true", "uv failed");
+    assert_eq!(shell.run("stat -c %a $(dirname .cache/envs/*/package)"), "700");
+}
