@@ -10,6 +10,7 @@ pub use weft_core::governance::erasures::Erasure;
 use weft_core::governance::hints::{Birth, ReleaseIdentity};
 use weft_core::governance::holds::PinId;
 pub use weft_core::governance::proposals::{AliasMove, Proposal};
+use weft_core::governance::protection::COMPARED_AT_ONCE;
 pub use weft_core::governance::protection::Protection;
 use weft_core::governance::{Expr, GovernAnswer, GovernAsk, Inspection, VolumeAsk};
 use weft_core::ids::Ino;
@@ -155,12 +156,17 @@ impl Volume {
         }
 
         let Some(former) = former else { return Ok(None) };
-        match self.ask(&Cred::root(), VolumeAsk::MovedAliases { former: former.id(), protections }).await {
-            Ok(GovernAnswer::MovedAliases(moved)) => Ok(Some(moved)),
-            Ok(_) => Err(unexpected()),
-            Err(error) if is_too_new(&error) => Ok(None),
-            Err(error) => Err(error),
+        let mut moved = Vec::new();
+        for page in protections.chunks(COMPARED_AT_ONCE) {
+            let ask = VolumeAsk::MovedAliases { former: former.id(), protections: page.to_vec() };
+            match self.ask(&Cred::root(), ask).await {
+                Ok(GovernAnswer::MovedAliases(some)) => moved.extend(some),
+                Ok(_) => return Err(unexpected()),
+                Err(error) if is_too_new(&error) => return Ok(None),
+                Err(error) => return Err(error),
+            }
         }
+        Ok(Some(moved))
     }
 
     /// As [`Volume::inspect`], for up to 1,024 versions, each by its directory of releases and its number. Nodes before

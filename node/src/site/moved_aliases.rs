@@ -38,15 +38,16 @@ pub(super) async fn record(
     for (id, former) in [(promotion.promoted, promotion.former), (promotion.former, promotion.promoted)] {
         let Some(volume) = map.volume(id) else { continue };
         let protections = group.read_local(|view| protection::list(view, volume.slot))?;
-        if protections.is_empty() {
-            continue;
+
+        let mut moved = Vec::new();
+        for page in protections.chunks(protection::COMPARED_AT_ONCE) {
+            let ask = VolumeAsk::MovedAliases { former, protections: page.to_vec() };
+            match timeout(COMPARE_TIMEOUT, guard(leader, volume, &ask)).await {
+                Ok(Ok(GovernAnswer::MovedAliases(some))) => moved.extend(some),
+                _ => return Err(Refusal::Busy { retry_after_ms: 100 }),
+            }
         }
 
-        let ask = VolumeAsk::MovedAliases { former, protections };
-        let Ok(Ok(GovernAnswer::MovedAliases(moved))) = timeout(COMPARE_TIMEOUT, guard(leader, volume, &ask)).await
-        else {
-            return Err(Refusal::Busy { retry_after_ms: 100 });
-        };
         for (path, change) in moved {
             let act = Act::new("alias moved", format!("{change}, by a {cause} of its volume")).in_tenant(volume.tenant);
             events.push(Event { volume: id, path, ..leader.event_of(group, by, &act)? }.bounded());

@@ -15,6 +15,8 @@ use crate::{codec, keys};
 
 /// The protections of a volume are one record, which travels with each offer to a mirror.
 const MAX_BYTES: u64 = 256 << 10;
+/// How many of them to send in one `MovedAliases` request, so that its duration does not grow with the volume.
+pub const COMPARED_AT_ONCE: usize = 128;
 
 /// Who may move an alias.
 #[derive(Clone, Debug, PartialEq, Eq)]
