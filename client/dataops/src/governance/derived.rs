@@ -256,8 +256,19 @@ impl Graph<'_> {
             found.extend(self.of_path(&each.path, each.is_guess).await);
 
             let dir = before_glob(&each.path);
-            exists = !dir.is_empty() && self.fs.try_exists(&dir).await.unwrap_or(false);
+            exists = false;
             if !dir.is_empty() {
+                match self.fs.try_exists(&dir).await.map_err(Error::from) {
+                    Ok(is_there) => exists = is_there,
+                    // `of_path` has reported a denial that matters.
+                    Err(error) if error.is_bad_path() || error.is_denied() => {}
+                    Err(error) => {
+                        // A wrong guess would restrict the result for good.
+                        exists = true;
+                        found.push(Source::Unknown(error.to_string()));
+                    }
+                }
+
                 let is_governed = self.attached.iter().any(|top| is_within(top, &dir));
                 found.push(if is_governed { Source::Governed(dir) } else { Source::Tree(dir) });
             }

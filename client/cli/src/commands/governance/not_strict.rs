@@ -23,25 +23,33 @@ pub(crate) async fn warn_of_junction(client: &Client, at: Option<&ClusterPath>) 
 }
 
 pub(crate) async fn warn_of_shared_mount(client: &Client) {
-    if let Ok(Some(policy)) = tokio::time::timeout(MOUNT_CHECK_TIMEOUT, Box::pin(shared_policy(client))).await {
-        output::note(format!(
-            "warning: every local user passes policy {policy} through this mount; after `weft policy set {policy} \
-             --strict` only the user who mounted would"
-        ));
+    if !client.is_authenticated() {
+        return;
     }
+
+    let warning = match tokio::time::timeout(MOUNT_CHECK_TIMEOUT, Box::pin(shared_policy(client))).await {
+        Ok(Ok(None)) => return,
+        Ok(Ok(Some(policy))) => format!(
+            "every local user passes policy {policy} through this mount; after `weft policy set {policy} --strict` only \
+             the user who mounted would"
+        ),
+        _ => "the policies could not be checked; every local user passes those without --strict as this mount does"
+            .into(),
+    };
+    output::note(format!("warning: {warning}"));
 }
 
 /// A policy that admits the client's user, and is not strict.
-async fn shared_policy(client: &Client) -> Option<String> {
-    let known = client.governance().await.ok()?;
-    let user = known.caller.as_ref()?;
-    let strict = client.strict_policies().await.ok()?;
+async fn shared_policy(client: &Client) -> weft_client::Result<Option<String>> {
+    let known = client.governance().await?;
+    let Some(user) = known.caller.as_ref() else { return Ok(None) };
+    let strict = client.strict_policies().await?;
 
     let admits = |policy: &Policy| {
         // At time 0 every grant counts.
         let decision = known.rules.decide(&policy.name, policy.tenant, user, Right::Read, 0);
         !policy.audit_only && matches!(decision, Decision::Matches | Decision::Granted(_))
     };
-    let found = known.rules.policies.iter().find(|policy| !strict.contains(&policy.name) && admits(policy))?;
-    Some(found.name.clone())
+    let found = known.rules.policies.iter().find(|policy| !strict.contains(&policy.name) && admits(policy));
+    Ok(found.map(|policy| policy.name.clone()))
 }
