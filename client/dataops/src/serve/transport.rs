@@ -4,6 +4,7 @@
 use std::fs::Permissions;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use tempfile::TempDir;
 use tokio::net::UnixStream;
 use weft_listener::Body;
 
-use crate::error::{At, Result};
+use crate::error::{At, Error, Result};
 
 /// Unlike TCP, a Unix socket does not wait for room in its listen backlog.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
@@ -68,6 +69,11 @@ impl Socket {
         let dir = tempfile::Builder::new().prefix("weft-").permissions(Permissions::from_mode(0o700)).tempdir();
         let dir = dir.at(std::env::temp_dir())?;
         let path = dir.path().join(format!("http:{port}"));
+
+        // Some servers would truncate it, and so listen outside the directory.
+        if SocketAddr::from_pathname(&path).is_err() {
+            return Err(Error::Invalid(format!("{} is too long for a socket: set a shorter TMPDIR", path.display())));
+        }
         Ok(Socket { dir, path })
     }
 
