@@ -1,5 +1,7 @@
 //! Erased versions, and their copies. `weft_dataops` has the same by path.
 
+use std::time::Duration;
+
 pub use weft_core::access::guard::{SourceCopies, VersionTrace};
 use weft_core::entry::Cred;
 use weft_core::governance::erasures::Erasure;
@@ -20,11 +22,29 @@ impl Volume {
         }
 
         let epoch = Some(self.epoch()).filter(|epoch| epoch.0 != 0);
-        match self.ask(cred, VolumeAsk::ErasedVersions { epoch, dir }).await {
-            Ok(GovernAnswer::ErasedVersions(all)) => Ok(all),
-            Ok(_) => Err(unexpected()),
-            Err(error) if is_too_new(&error) => Ok(Vec::new()),
-            Err(error) => Err(error),
+        let mut all = Vec::new();
+        let mut after = None;
+        loop {
+            let page = match self.ask(cred, VolumeAsk::ErasedPage { epoch, dir, after }).await {
+                Ok(GovernAnswer::ErasedPage(page)) => page,
+                Ok(_) => return Err(unexpected()),
+                Err(error) if is_too_new(&error) => return Ok(all),
+                Err(error) => return Err(error),
+            };
+
+            all.extend(page.versions);
+            after = page.next;
+            if after.is_none() {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// After an erasure: for how long clients may still open its files from their caches of the space's snapshots.
+    pub async fn snapshot_caches_expire_in(&self, cred: &Cred) -> Result<Duration> {
+        match self.ask(cred, VolumeAsk::SnapshotCaches).await? {
+            GovernAnswer::SnapshotCaches { expire_in_ms } => Ok(Duration::from_millis(expire_in_ms)),
+            _ => Err(unexpected()),
         }
     }
 
@@ -54,13 +74,17 @@ impl Volume {
     /// Finds a version, also one that only snapshots or clones have. `None` below feature level 12.
     ///
     /// # Errors
-    /// EACCES unless the caller governs the volume; ENOENT if the directory has never had that version.
+    /// EACCES unless the caller governs the volume; ENOENT if the directory has never had that version; EIO if its
+    /// manifest cannot be read.
     pub async fn trace_version(&self, cred: &Cred, dir: Ino, version: u64) -> Result<Option<VersionTrace>> {
-        match self.ask(cred, VolumeAsk::TraceVersion { dir, version }).await {
-            Ok(GovernAnswer::VersionTrace(trace)) => Ok(Some(trace)),
-            Ok(_) => Err(unexpected()),
-            Err(error) if is_too_new(&error) => Ok(None),
-            Err(error) => Err(error),
+        loop {
+            match self.ask(cred, VolumeAsk::TraceVersion { dir, version }).await {
+                Ok(GovernAnswer::VersionTrace(trace)) => return Ok(Some(trace)),
+                Ok(GovernAnswer::Erasing { more: true }) => {}
+                Ok(_) => return Err(unexpected()),
+                Err(error) if is_too_new(&error) => return Ok(None),
+                Err(error) => return Err(error),
+            }
         }
     }
 

@@ -2,12 +2,11 @@
 //!
 //! Snapshots are immutable, so replies are cached as if under read leases that are never recalled ([`ReadCache`]), and
 //! neighbouring entries are prefetched. Only the snapshot's existence can change. Every successful reply confirms it
-//! for [`EXISTENCE_TTL`].
+//! for [`SNAPSHOT_CACHE_TTL`].
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -18,14 +17,13 @@ use weft_core::name::Name;
 use weft_core::namespace::inode::{Attr, Kind};
 use weft_core::namespace::lease::ReadCache;
 use weft_core::namespace::query::{Answer, Found, Query};
+use weft_core::namespace::restrictions::SNAPSHOT_CACHE_TTL;
 use weft_core::refusal::Refusal;
 
 use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::session::Session;
 
-/// How long a snapshot deleted by another client may stay visible.
-const EXISTENCE_TTL: Duration = Duration::from_secs(10);
 /// Maximum number of cached snapshots.
 const MAX_SNAPSHOTS: usize = 8;
 /// Approximate memory limit for each snapshot, in bytes.
@@ -85,7 +83,7 @@ impl Prefetch {
 
 impl CachedSnapshot {
     fn is_confirmed(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.confirmed) < EXISTENCE_TTL
+        now.saturating_duration_since(self.confirmed) < SNAPSHOT_CACHE_TTL
     }
 
     fn bytes(&self) -> usize {

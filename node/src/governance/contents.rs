@@ -1,9 +1,11 @@
-//! Reads and hashes files for an erasure, since the governor may have no right to. Hashing goes on over several
-//! requests, so no file is too large for it.
+//! Reads and hashes files for an erasure, since the governor may have no right to. Both go on over several requests,
+//! so no file is too large for that, and no disk too slow.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use serde::Deserialize;
@@ -15,11 +17,23 @@ use weft_core::refusal::Refusal;
 
 use super::Enforcer;
 use crate::chunk::index::ChunkKey;
+use crate::meta::copier::Copier;
 
-const MAX_MANIFEST_BYTES: u64 = 16 << 20;
+/// The length of one read, and so of the longest manifest.
+const READ_BYTES: u64 = 16 << 20;
+/// The most reads that are kept for a later request.
+const MAX_READS: usize = 4;
+/// Hashing yields after this many bytes.
+const SLICE_BYTES: usize = 1 << 20;
+/// A file of which this many contents have been read is being written.
+const MAX_CONTENTS: usize = 100;
 /// The most hashes during a search, and after it.
 const MAX_HASHES: u64 = 500_000;
 const KEPT_HASHES: usize = 10_000;
+
+/// A file, and an offset in it.
+type ReadKey = (ContentId, u64);
+type Read = Shared<BoxFuture<'static, Result<Bytes, Refusal>>>;
 
 /// A cache of the first 64 bits of files' SHA-256.
 #[derive(Default)]
@@ -27,6 +41,8 @@ pub(super) struct Hashes {
     pub(super) done: Mutex<BTreeMap<ContentId, u64>>,
     /// Each with the offset to go on from.
     partial: Mutex<BTreeMap<ContentId, (Context, u64)>>,
+    /// Oldest first.
+    reads: Mutex<VecDeque<(ReadKey, Read)>>,
 }
 
 impl Hashes {
@@ -39,27 +55,77 @@ impl Hashes {
             partial.clear();
         }
     }
+
+    /// The hash so far, and the offset to go on from. Fails for a file that changes faster than it is hashed.
+    fn resume(&self, id: ContentId) -> Result<(Context, u64), Refusal> {
+        let mut done = self.done.lock();
+        let mut partial = self.partial.lock();
+
+        let (volume, file, _) = id;
+        let all = (volume, file, 0)..=(volume, file, u64::MAX);
+        if done.range(all.clone()).count() + partial.range(all.clone()).count() > MAX_CONTENTS {
+            done.retain(|other, _| !all.contains(other));
+            partial.retain(|other, _| !all.contains(other));
+            return Err(Refusal::InUse { why: "a file there keeps changing: stop its writer".into() });
+        }
+        Ok(partial.entry(id).or_insert_with(|| (Context::new(&SHA256), 0)).clone())
+    }
+
+    /// Starts a read in a task of its own, or joins the one that an earlier request has started. `None` at the deadline.
+    async fn join_read(
+        &self,
+        key: ReadKey,
+        read: impl Future<Output = Result<Bytes, Refusal>> + Send + 'static,
+        deadline: Instant,
+    ) -> Result<Option<Bytes>, Refusal> {
+        let running = {
+            let mut reads = self.reads.lock();
+            if let Some((_, running)) = reads.iter().find(|(other, _)| *other == key) {
+                running.clone()
+            } else {
+                // The oldest result has no taker, or its taker reads again.
+                if reads.len() >= MAX_READS {
+                    let finished = reads.iter().position(|(_, each)| each.peek().is_some());
+                    reads.remove(finished.ok_or(Refusal::Busy { retry_after_ms: 500 })?);
+                }
+
+                let running: Read = read.boxed().shared();
+                tokio::spawn(running.clone());
+                reads.push_back((key, running.clone()));
+                running
+            }
+        };
+
+        let Ok(result) = tokio::time::timeout_at(deadline, running).await else { return Ok(None) };
+        self.reads.lock().retain(|(other, _)| *other != key);
+        // The client would take most refusals as being about this node, and try others.
+        result.map(Some).map_err(|why| Refusal::offline(format!("a file cannot be read, see `weft fsck`: {why}")))
+    }
 }
 
 impl Enforcer {
-    /// Stops at the deadline, but always makes progress.
+    /// Stops at the deadline.
     pub(super) async fn hash_files(&self, files: &[UnreadFile], deadline: Instant) -> Result<(), Refusal> {
         let count = self.hashes.done.lock().len() as u64;
         Refusal::check_size("the list of files to compare", count, MAX_HASHES).inspect_err(|_| self.hashes.trim())?;
 
         for file in files {
-            let partial = self.hashes.partial.lock().get(&file.id).cloned();
-            let (mut context, mut offset) = partial.unwrap_or_else(|| (Context::new(&SHA256), 0));
+            let (mut context, mut offset) = self.hashes.resume(file.id)?;
             while offset < file.size {
-                let piece = self.read_piece(file, offset).await?;
-                context.update(&piece);
-                offset += piece.len() as u64;
-
                 if Instant::now() >= deadline {
-                    self.hashes.partial.lock().insert(file.id, (context, offset));
                     return Ok(());
                 }
-                tokio::task::yield_now().await;
+                let read = read_from(self.copier.clone(), file.clone(), offset);
+                let Some(bytes) = self.hashes.join_read((file.id, offset), read, deadline).await? else {
+                    return Ok(());
+                };
+
+                for slice in bytes.chunks(SLICE_BYTES) {
+                    context.update(slice);
+                    tokio::task::yield_now().await;
+                }
+                offset += bytes.len() as u64;
+                self.hashes.partial.lock().insert(file.id, (context.clone(), offset));
             }
 
             let prefix: [u8; 8] = context.finish().as_ref()[..8].try_into().expect("eight bytes");
@@ -70,15 +136,20 @@ impl Enforcer {
     }
 
     /// Adds the files that a manifest lists and, unless the trace has a source, those of its registration.
-    pub(super) async fn read_manifest(&self, file: &UnreadFile, trace: &mut VersionTrace) -> Result<(), Refusal> {
-        Refusal::check_size("the manifest", file.size, MAX_MANIFEST_BYTES)?;
-        let mut bytes: Vec<u8> = Vec::new();
-        while (bytes.len() as u64) < file.size {
-            let piece = self.read_piece(file, bytes.len() as u64).await?;
-            bytes.extend_from_slice(&piece);
+    /// One that is malformed or too long adds nothing. Returns false if it is still being read at the deadline.
+    pub(super) async fn read_manifest(
+        &self,
+        file: &UnreadFile,
+        trace: &mut VersionTrace,
+        deadline: Instant,
+    ) -> Result<bool, Refusal> {
+        if file.size > READ_BYTES {
+            return Ok(true);
         }
-        let manifest: Manifest =
-            serde_json::from_slice(&bytes).map_err(|error| Refusal::Invalid { why: error.to_string() })?;
+
+        let read = read_from(self.copier.clone(), file.clone(), 0);
+        let Some(bytes) = self.hashes.join_read((file.id, 0), read, deadline).await? else { return Ok(false) };
+        let Ok(manifest) = serde_json::from_slice::<Manifest>(&bytes) else { return Ok(true) };
 
         if trace.sources.is_empty()
             && let Some(from) = manifest.registration
@@ -86,33 +157,44 @@ impl Enforcer {
             trace.sources = vec![from.source, format!("models:/{}", from.model_id)];
         }
         trace.files = Some(manifest.files.iter().filter_map(Entry::key_and_hash).collect());
-        Ok(())
+        Ok(true)
+    }
+}
+
+/// At least [`READ_BYTES`], or the rest of the file.
+async fn read_from(copier: Copier, file: UnreadFile, start: u64) -> Result<Bytes, Refusal> {
+    let len = READ_BYTES.min(file.size - start);
+    let mut bytes: Vec<u8> = Vec::with_capacity(len as usize);
+    while (bytes.len() as u64) < len {
+        let piece = read_piece(&copier, &file, start + bytes.len() as u64).await?;
+        bytes.extend_from_slice(&piece);
+    }
+    Ok(bytes.into())
+}
+
+/// At least one byte, from an offset within the file.
+async fn read_piece(copier: &Copier, file: &UnreadFile, offset: u64) -> Result<Bytes, Refusal> {
+    let zeroes = |len: u64| Bytes::from(vec![0_u8; len.min(MAX_EXTENT) as usize]);
+    let next = file.extents.partition_point(|extent| extent.offset + u64::from(extent.len) <= offset);
+    let Some(extent) = file.extents.get(next) else { return Ok(zeroes(file.size - offset)) };
+    if extent.offset > offset {
+        return Ok(zeroes(extent.offset - offset));
     }
 
-    /// At least one byte, from an offset within the file.
-    async fn read_piece(&self, file: &UnreadFile, offset: u64) -> Result<Bytes, Refusal> {
-        let zeroes = |len: u64| Bytes::from(vec![0_u8; len.min(MAX_EXTENT) as usize]);
-        let next = file.extents.partition_point(|extent| extent.offset + u64::from(extent.len) <= offset);
-        let Some(extent) = file.extents.get(next) else { return Ok(zeroes(file.size - offset)) };
-        if extent.offset > offset {
-            return Ok(zeroes(extent.offset - offset));
+    let (data, start) = match &extent.body {
+        ExtentBody::Inline(data) => (data.clone(), 0),
+        ExtentBody::Zero => (zeroes(u64::from(extent.len)), 0),
+        ExtentBody::Chunk { chunk, pg, at, chunk_len } => {
+            let key = ChunkKey { pg: *pg, space: file.space, chunk: *chunk };
+            (Box::pin(copier.read(key, *chunk_len)).await?.0, *at as usize)
         }
+    };
 
-        let (data, start) = match &extent.body {
-            ExtentBody::Inline(data) => (data.clone(), 0),
-            ExtentBody::Zero => (zeroes(u64::from(extent.len)), 0),
-            ExtentBody::Chunk { chunk, pg, at, chunk_len } => {
-                let key = ChunkKey { pg: *pg, space: file.space, chunk: *chunk };
-                (Box::pin(self.copier.read(key, *chunk_len)).await?.0, *at as usize)
-            }
-        };
-
-        let end = start + extent.len as usize;
-        if end > data.len() {
-            return Err(Refusal::Invalid { why: "an extent is longer than its data".into() });
-        }
-        Ok(data.slice(start + (offset - extent.offset) as usize..end))
+    let end = start + extent.len as usize;
+    if end > data.len() {
+        return Err(Refusal::Invalid { why: "an extent is longer than its data".into() });
     }
+    Ok(data.slice(start + (offset - extent.offset) as usize..end))
 }
 
 #[derive(Deserialize)]
@@ -138,5 +220,37 @@ impl Entry {
     fn key_and_hash(&self) -> Option<(u64, u64)> {
         let hash = u64::from_str_radix(self.sha256.as_ref()?.get(..16)?, 16).ok()?;
         Some((path_key(&self.path), hash))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use weft_core::governance::hints::Birth;
+    use weft_core::ids::{Ino, VolumeId};
+    use weft_core::time::Timestamp;
+
+    use super::*;
+
+    fn content(version: u64) -> ContentId {
+        (VolumeId(1), Birth { ino: Ino(2), time: Timestamp::default() }, version)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_read_outlasts_its_request() {
+        let hashes = Hashes::default();
+        for expected in [None, None, Some(Bytes::new())] {
+            let slow = tokio::time::sleep(Duration::from_secs(5)).map(|()| Ok(Bytes::new()));
+            let deadline = Instant::now() + Duration::from_secs(2);
+            assert_eq!(hashes.join_read((content(0), 0), slow, deadline).await, Ok(expected));
+        }
+    }
+
+    #[test]
+    fn a_file_that_keeps_changing_is_refused_until_it_rests() {
+        let hashes = Hashes::default();
+        let refused = (0..1000).find(|version| hashes.resume(content(*version)).is_err()).unwrap();
+        assert!(hashes.resume(content(refused)).is_ok());
     }
 }

@@ -28,6 +28,7 @@ use weft_proto::trust::Who;
 use super::accesses::{classify_held, classify_op};
 use super::contents::Hashes;
 use super::report::Reporter;
+use super::snapshot_caches::SnapshotCaches;
 use super::{Resource, Turn};
 use crate::env::Clock;
 use crate::map::SharedMap;
@@ -55,6 +56,7 @@ pub(crate) struct Enforcer {
     pub(super) storage: Arc<Storage>,
     pub(super) copier: Copier,
     pub(super) hashes: Hashes,
+    pub(super) snapshot_caches: SnapshotCaches,
     bindings: BindingCache,
     /// Stands for every caller of a plaintext cluster.
     anonymous: Principal,
@@ -97,6 +99,7 @@ impl Enforcer {
             storage: copier.storage.clone(),
             copier,
             hashes: Hashes::default(),
+            snapshot_caches: SnapshotCaches::default(),
             bindings: BindingCache::default(),
             anonymous,
         })
@@ -172,6 +175,13 @@ impl Request<'_> {
             (answer, _) => answer,
         };
         let Some((space, guard)) = Guard::of_volume(view, self.volume)? else {
+            if erased.is_none()
+                && matches!(query, Query::At { .. })
+                && let Some(space) = weft_core::namespace::restrictions::space_of(view, self.volume)?
+            {
+                self.enforcer.snapshot_caches.note_reply(space);
+            }
+
             // A client that takes the space for guarded no longer caches its snapshots.
             let verdict = erased.map(|it| Verdict { space: it.space(), notes: Vec::new(), withhold_data: false });
             return Ok((run()?, verdict));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
-use weft_core::access::guard::{self, Target, VersionTrace};
+use weft_core::access::guard::{self, ComparedFile, Target, VersionTrace};
 use weft_core::entry::{Command, Cred};
 use weft_core::governance::audit::MAX_TEXT;
 use weft_core::governance::erasures::Erasure;
@@ -21,7 +21,8 @@ use weft_core::namespace::inode::{Dirent, Kind};
 use weft_core::namespace::lease::Requester;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::query::{Answer, ListedEntry, Query};
-use weft_core::namespace::restrictions::{MAX_BATCH, Restriction};
+use weft_core::namespace::restrictions::Restriction;
+use weft_core::namespace::step::Step;
 use weft_core::namespace::switch::{Expect, Revision, Source, Switch};
 use weft_core::refusal::Refusal;
 
@@ -32,7 +33,8 @@ use crate::meta::Group;
 /// How long one request removes files.
 const ROUND: Duration = Duration::from_millis(500);
 const RECALL_TIMEOUT: Duration = Duration::from_secs(10);
-const MANIFEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Each is looked up in all snapshots while the step is applied.
+const FILES_PER_STEP: usize = 16;
 const PAGE_ENTRIES: u32 = 256;
 const CONCURRENCY: usize = 32;
 const ERASED: &str = "release-erased";
@@ -113,19 +115,17 @@ impl Request<'_> {
         if self.user.name.is_empty() { format!("uid {}", cred.uid) } else { self.user.name.clone() }
     }
 
-    pub(super) async fn trace_version(&self, group: &Group, dir: Ino, version: u64) -> Result<VersionTrace, Refusal> {
+    pub(super) async fn trace_version(&self, group: &Group, dir: Ino, version: u64) -> Result<GovernAnswer, Refusal> {
         self.check_erases()?;
         group.level()?.require(FeatureLevel::REFERENCES)?;
         let (mut trace, manifest) = group.read(|view| guard::trace_version(view, self.volume, dir, version)).await??;
 
-        // An unreadable manifest must not prevent the erasure. The client warns of a trace without files.
-        if let Some(manifest) = manifest {
-            let read = tokio::time::timeout(MANIFEST_TIMEOUT, self.enforcer.read_manifest(&manifest, &mut trace)).await;
-            if !matches!(read, Ok(Ok(()))) {
-                tracing::warn!(?read, version, "the manifest of a version to erase cannot be read");
-            }
+        if let Some(manifest) = manifest
+            && !self.enforcer.read_manifest(&manifest, &mut trace, Instant::now() + ROUND).await?
+        {
+            return Ok(GovernAnswer::Erasing { more: true });
         }
-        Ok(trace)
+        Ok(GovernAnswer::VersionTrace(trace))
     }
 
     /// Without a reason, only finds the files.
@@ -140,7 +140,7 @@ impl Request<'_> {
         self.check_erases()?;
         group.level()?.require(FeatureLevel::REFERENCES)?;
         if version.files.is_none() || !path.split('/').any(|name| name == "artifacts") {
-            let why = "they are no artifacts, or the version's manifest is unreadable or too long".into();
+            let why = "they are no artifacts, or the version's manifest is missing, malformed or too long".into();
             return Err(Refusal::Invalid { why });
         }
 
@@ -151,30 +151,41 @@ impl Request<'_> {
             self.enforcer.hash_files(&found.unhashed, Instant::now() + ROUND).await?;
             return Ok(GovernAnswer::Erasing { more: true });
         }
-        hashes.trim();
 
-        let Some(reason) = reason else { return Ok(GovernAnswer::SourceCopies(found.copies)) };
+        let Some(reason) = reason else {
+            hashes.trim();
+            return Ok(GovernAnswer::SourceCopies(found.copies));
+        };
         check_reason(&reason)?;
 
-        let list: Vec<_> = found.files.iter().map(|file| (*file, Restriction::erased())).collect();
         let target = Target { epoch: None, ino: dir, name: None };
-        if !list.is_empty()
+        if !found.files.is_empty()
             && let Some(mut event) = self.event(group, &target, "artifacts-erased", reason)
         {
             event.path = format!("{}{path}", event.path.trim_end_matches('/'));
             self.record(event).await;
         }
-        for some in list.chunks(MAX_BATCH) {
-            Box::pin(restrict(group, self.volume, some.to_vec())).await?;
-        }
 
         let root = AsRoot { group, volume: self.volume };
-        for (parent, name, ino) in found.entries {
-            if root.child(parent, &name).await? == Some(ino) {
-                root.apply(Op::Unlink { parent, name }).await?;
+        let mut unlinked = Ok(());
+        for some in found.files.chunks(FILES_PER_STEP) {
+            let mut files = some.to_vec();
+            let mut erased = root.erase_files(files.clone()).await;
+            // Files that cannot be unlinked still become unreadable.
+            if matches!(erased, Err(Refusal::Mirrored | Refusal::Sealed)) {
+                unlinked = erased;
+                files.iter_mut().for_each(|file| file.entry = None);
+                erased = root.erase_files(files).await;
+            }
+
+            match erased {
+                Err(Refusal::Changed) => return Ok(GovernAnswer::Erasing { more: true }),
+                erased => erased?,
             }
         }
-        Ok(GovernAnswer::SourceCopies(found.copies))
+
+        hashes.trim();
+        unlinked.map(|()| GovernAnswer::SourceCopies(found.copies))
     }
 
     fn check_erases(&self) -> Result<(), Refusal> {
@@ -351,6 +362,11 @@ impl AsRoot<'_> {
                 answer => return answer,
             }
         }
+    }
+
+    async fn erase_files(&self, files: Vec<ComparedFile>) -> Result<(), Refusal> {
+        let step = Step::EraseFiles { volume: self.volume, files };
+        Box::pin(self.group.propose(None, Command::Step(step))).await.map(drop)
     }
 
     async fn apply(&self, op: Op) -> Result<(), Refusal> {

@@ -169,16 +169,19 @@ impl Request<'_> {
                 let ledger = self.ledger(group, cred, dir).await?.ok_or(Refusal::NoEntry)?;
                 self.enforcer.reporter.ask(GovernAsk::Proposed { slot, path: ledger.path }).await
             }
-            VolumeAsk::ErasedVersions { epoch, dir } => {
+            VolumeAsk::ErasedVersions { .. } => Err(Refusal::Unsupported { what: "an unpaged list".into() }),
+            VolumeAsk::ErasedPage { epoch, dir, after } => {
                 let list = |view: &dyn View| match guard::ErasureFilter::of(view, self.volume)? {
-                    Some(erased) => erased.versions(epoch, dir),
-                    None => Ok(Ok(Vec::new())),
+                    Some(erased) => erased.versions(epoch, dir, after.as_ref()),
+                    None => Ok(Ok(guard::ErasedPage::default())),
                 };
-                group.read(list).await?.map(GovernAnswer::ErasedVersions)
+                group.read(list).await?.map(GovernAnswer::ErasedPage)
             }
-            VolumeAsk::TraceVersion { dir, version } => {
-                Box::pin(self.trace_version(group, dir, version)).await.map(GovernAnswer::VersionTrace)
+            VolumeAsk::SnapshotCaches => {
+                let left = Box::pin(self.enforcer.snapshot_caches.expire_in(group, self.volume)).await?;
+                Ok(GovernAnswer::SnapshotCaches { expire_in_ms: left.as_micros().div_ceil(1000) as u64 })
             }
+            VolumeAsk::TraceVersion { dir, version } => Box::pin(self.trace_version(group, dir, version)).await,
             VolumeAsk::EraseSource { dir, path, version, reason } => {
                 Box::pin(self.erase_source(group, dir, &path, &version, reason)).await
             }

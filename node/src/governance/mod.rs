@@ -26,6 +26,7 @@ pub(crate) mod origin;
 mod pins;
 mod products;
 mod report;
+mod snapshot_caches;
 mod task;
 mod window;
 

@@ -32,7 +32,7 @@ pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub struct LeaseTable {
     /// The start of this replica's current leadership.
-    since: Option<Instant>,
+    pub(super) since: Option<Instant>,
     holders: BTreeMap<SessionKey, Holder>,
     /// The directories for which each session wants invalidations instead of recalls.
     watched: BTreeMap<VolumeId, BTreeMap<SessionKey, Vec<Ino>>>,

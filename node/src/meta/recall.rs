@@ -63,6 +63,11 @@ impl Group {
         self.recall_volumes(&guarded, deadline).await.map(drop)
     }
 
+    /// When this node became the leader; `None` unless it has taken up that work.
+    pub(crate) fn leading_since(&self) -> Option<Instant> {
+        self.leases().lock().since
+    }
+
     /// Recalls leases, and meanwhile grants no read leases on their directories.
     pub(crate) async fn recall_listed(&self, leases: &[LeaseInfo], deadline: Instant) -> Result<(), Refusal> {
         let mut claim = self.claims().begin();

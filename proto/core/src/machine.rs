@@ -194,6 +194,9 @@ fn apply_own<'a>(
         Command::Step(Step::Restrict { volume, list }) => {
             return step_on(view, now, *volume, |tx| crate::namespace::restrictions::restrict(tx, list));
         }
+        Command::Step(Step::EraseFiles { volume, files }) => {
+            return step_on(view, now, *volume, |tx| crate::access::guard::erase_files(tx, files));
+        }
         Command::Step(Step::ReapOrphans { volume, inos }) => {
             return step_on(view, now, *volume, |tx| step::reap(tx, inos));
         }

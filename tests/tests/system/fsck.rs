@@ -11,7 +11,7 @@ use weft_tests::{Cluster, OPTIMISED, say, unshare_fd_table};
 
 /// In each file of a directory, flips a bit in the first occurrence of `needle` within 4 MiB. Returns the number of
 /// flips.
-fn flip(directory: &Path, needle: &[u8]) -> usize {
+pub(crate) fn flip(directory: &Path, needle: &[u8]) -> usize {
     let mut flipped = 0;
     for entry in fs::read_dir(directory).expect("list the segments") {
         let path = entry.expect("an entry").path();

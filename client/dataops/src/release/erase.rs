@@ -3,6 +3,7 @@
 //! A governor may have no right to read the version. Everything here works without, except what needs its manifest.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde::Serialize;
 use weft_client::erasures::VersionTrace;
@@ -112,7 +113,7 @@ impl Releases {
     /// What [`Releases::erase`] would do or, for a version that is gone, what still holds it. For governors.
     pub async fn plan_erase(&self, path: &str, version: u64) -> Result<ErasePlan> {
         let ledger = self.ledger_to_erase(path).await?;
-        let manifest = permitted(optional(Manifest::read(&self.fs, &join(&ledger.path, version)).await))?.flatten();
+        let manifest = legible(Manifest::read(&self.fs, &join(&ledger.path, version)).await)?;
         let tree = ledger.tree(version).await?;
         let mut plan = ledger.plan_erase(&tree, manifest.as_ref()).await?;
         if let Some(trace) = &tree.trace {
@@ -127,9 +128,50 @@ impl Releases {
     }
 
     /// Removes a version, its aliases and its files, although releases depend on it. Their lineage then says who erased
-    /// it. For governors. If it is interrupted, it can be called again.
+    /// it. For governors. If it fails or is interrupted, it can be called again.
+    ///
+    /// It waits up to ten seconds, until no client can open the files from its cache of a snapshot.
     pub async fn erase(&self, path: &str, version: u64, reason: &str) -> Result<ErasePlan> {
+        self.erase_with(path, version, reason, |_| {}).await
+    }
+
+    /// As [`Releases::erase`], and calls `on_wait` before it waits.
+    pub async fn erase_with(
+        &self,
+        path: &str,
+        version: u64,
+        reason: &str,
+        on_wait: impl Fn(Duration),
+    ) -> Result<ErasePlan> {
         let ledger = self.ledger_to_erase(path).await?;
+        let mut erasure = weft_client::releases::Erasure::default();
+        erasure.path = ledger.path.clone();
+        erasure.version = version;
+
+        let (plan, volumes) = match Box::pin(self.remove_erased(&ledger, &mut erasure, reason)).await {
+            Ok(removed) => removed,
+            Err(error @ Error::NotFound(_)) => return Err(error),
+            Err(error) => return Err(Box::pin(ledger.leave_withheld(&erasure, reason, error)).await),
+        };
+
+        for volume in volumes {
+            let left = Box::pin(volume.snapshot_caches_expire_in(self.fs.cred())).await.at(path)?;
+            if !left.is_zero() {
+                on_wait(left);
+                tokio::time::sleep(left).await;
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Fills in the digest. Also returns the volumes in whose spaces files may have become unreadable.
+    async fn remove_erased(
+        &self,
+        ledger: &Ledger,
+        erasure: &mut weft_client::releases::Erasure,
+        reason: &str,
+    ) -> Result<(ErasePlan, Vec<Volume>)> {
+        let version = erasure.version;
         let path = &ledger.path;
         let tree = ledger.tree(version).await?;
         if tree.born().is_none() && Erasure::find(&self.fs, path, version, None).await?.is_none() {
@@ -137,25 +179,21 @@ impl Releases {
             return Err(Error::NotFound(format!("{path}@{version} has been retired: {remedy}")));
         }
 
-        let manifest = permitted(optional(Manifest::read(&self.fs, &join(path, version)).await))?.flatten();
-        let described =
-            permitted(optional(Info::read_with_provenance(&self.fs, &join(path, version)).await))?.flatten();
-        let plan = ledger.plan_erase(&tree, manifest.as_ref()).await;
-
-        let mut erasure = weft_client::releases::Erasure::default();
-        erasure.path = path.clone();
-        erasure.version = version;
+        let manifest = legible(Manifest::read(&self.fs, &join(path, version)).await)?;
+        let described = legible(Info::read_with_provenance(&self.fs, &join(path, version)).await)?;
         erasure.digest = manifest.as_ref().map(|manifest| manifest.info.digest.clone()).unwrap_or_default();
+        let mut plan = ledger.plan_erase(&tree, manifest.as_ref()).await?;
 
-        // Only the version names its run, so its files go last. It is unreadable meanwhile, also if a step fails.
-        if tree.trace.as_ref().is_some_and(|trace| plan.is_err() || !trace.sources.is_empty()) {
-            Box::pin(ledger.volume.withhold_version(self.fs.cred(), ledger.ino, &erasure, reason)).await.at(path)?;
-        }
-        let mut plan = plan?;
+        let mut volumes = Vec::new();
         if let Some(trace) = &tree.trace {
-            Box::pin(ledger.erase_run_copies(trace, Some(reason), &mut plan)).await?;
+            // Only the version names its run, so its files go last. It is unreadable meanwhile.
+            if !trace.sources.is_empty() {
+                Box::pin(ledger.volume.withhold_version(self.fs.cred(), ledger.ino, erasure, reason)).await.at(path)?;
+            }
+            volumes = Box::pin(ledger.erase_run_copies(trace, Some(reason), &mut plan)).await?;
+            volumes.push(ledger.volume.clone());
         }
-        ledger.volume.erase_version(self.fs.cred(), ledger.ino, &erasure, reason).await.at(path)?;
+        ledger.volume.erase_version(self.fs.cred(), ledger.ino, erasure, reason).await.at(path)?;
 
         if let Some(((info, provenance), attr)) = described.zip(tree.attr) {
             plan.warnings.extend(ledger.release_pins(&attr, &info, &provenance).await?);
@@ -172,7 +210,7 @@ impl Releases {
         if tree.trace.is_some() {
             plan.warnings.extend(Box::pin(catalog.refresh_copies(&ledger.volume, ledger.ino, version)).await?);
         }
-        Ok(plan)
+        Ok((plan, volumes))
     }
 
     /// A governor may be unable to read which kind it holds.
@@ -219,6 +257,18 @@ impl Tree {
 }
 
 impl Ledger {
+    /// Makes the version of a failed erasure unreadable. Returns the error to report, which says so if that worked.
+    async fn leave_withheld(&self, erasure: &weft_client::releases::Erasure, reason: &str, cause: Error) -> Error {
+        if self.volume.withhold_version(self.fs.cred(), self.ino, erasure, reason).await.is_err() {
+            return cause;
+        }
+
+        let state = format!("{}@{} is unreadable, but its erasure is incomplete", self.path, erasure.version);
+        Error::Conflict(format!(
+            "{state}, and files in its run may remain. Erase it again once this is resolved: {cause}"
+        ))
+    }
+
     async fn tree(&self, version: u64) -> Result<Tree> {
         let traced = Box::pin(self.volume.trace_version(self.fs.cred(), self.ino, version)).await;
         let trace = optional(traced.at(&self.path))?.flatten();
@@ -272,7 +322,7 @@ impl Ledger {
             Some(manifest) => plan.holders.extend(self.holders_by_content(manifest, &mut plan.warnings).await?),
             None => {
                 let unknown = "its aliases, its inputs and other versions with its files are not listed";
-                plan.warnings.push(format!("the version is gone, or you may not read it: {unknown}"));
+                plan.warnings.push(format!("the version is damaged or gone, or you may not read it: {unknown}"));
             }
         }
         Ok(plan)
@@ -374,6 +424,14 @@ impl Ledger {
             holders.push(Holder { kind: HolderKind::Input, name });
         }
         Ok(holders)
+    }
+}
+
+/// `None` for a manifest that is gone, denied or malformed: none of those may prevent an erasure.
+fn legible<T>(read: Result<T>) -> Result<Option<T>> {
+    match read {
+        Err(Error::Corrupt(_)) => Ok(None),
+        read => Ok(permitted(optional(read))?.flatten()),
     }
 }
 

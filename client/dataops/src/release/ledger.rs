@@ -181,17 +181,12 @@ impl Ledger {
         Ok(self.names().await?.versions.into_iter().collect())
     }
 
-    /// The number of an existing version that is not erased. `latest` passes over those that are.
+    /// The number of an existing version that is not erased. The servers let `latest` pass over those that are.
     pub(crate) fn resolve<'a>(&'a self, at: &'a Ref) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let version = self.resolve_entry(at).await?;
             if !self.is_erased(version).await? {
                 return Ok(version);
-            }
-            if matches!(at, Ref::Alias(alias) if alias == LATEST)
-                && let Some(newest) = self.versions().await?.pop()
-            {
-                return Ok(newest);
             }
 
             let erasure = Erasure::find(&self.fs, &self.path, version, None).await?;

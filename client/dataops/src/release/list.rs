@@ -107,7 +107,8 @@ impl Releases {
         if ledger.kind != self.kind {
             return Ok(None);
         }
-        let names = ledger.names().await?;
+        let mut names = ledger.names().await?;
+        names.aliases.retain(|_, version| !names.erased.contains(&*version));
         Ok(Some(Summary { path: ledger.path, versions: names.versions.into_iter().collect(), aliases: names.aliases }))
     }
 }

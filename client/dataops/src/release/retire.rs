@@ -246,7 +246,8 @@ impl Retirement<'_> {
             }
 
             let mut switches = Vec::new();
-            if self.is_atomic && latest != newest {
+            // Beside erased versions, the stored target may differ from the one that the servers show.
+            if self.is_atomic && (latest != newest || latest.is_some() && !names.erased.is_empty()) {
                 switches.push(ledger.alias_switch(LATEST, newest, Expect::Any, self.note.clone())?);
             }
             switches.push(ledger.trash_switch(ledger.ino, &version.to_string(), Expect::Any, self.note.clone()).await?);

@@ -1,13 +1,13 @@
 //! The files of a version in the run or logged model that it was published from. They are erased with it.
 
 use weft_client::erasures::{SourceCopies, VersionTrace};
-use weft_client::{VolumeId, XattrMode, XattrName};
+use weft_client::{Refusal, Volume, VolumeId, XattrMode, XattrName};
 use weft_core::access::guard::SOURCE_XATTR;
 
 use super::erase::permitted;
 use super::staging::Staged;
 use super::{ErasePlan, Holder, HolderKind, Ledger, Source};
-use crate::error::{At, Result, optional};
+use crate::error::{At, Error, Result, optional};
 use crate::path::{self, join};
 use crate::tracking::{experiment_of, source_path};
 
@@ -26,35 +26,37 @@ impl Staged {
 }
 
 impl Ledger {
-    /// Without a reason, only adds them to the plan.
+    /// Without a reason, only adds them to the plan. Returns the volumes that were searched.
     pub(super) async fn erase_run_copies(
         &self,
         trace: &VersionTrace,
         reason: Option<&str>,
         plan: &mut ErasePlan,
-    ) -> Result<()> {
+    ) -> Result<Vec<Volume>> {
         let mut paths: Vec<String> = trace.sources.iter().filter_map(|source| source_path(source)).collect();
         paths.dedup();
         if paths.is_empty() && trace.tree.is_some() {
             if let Some(source) = trace.sources.first() {
                 plan.warnings.push(format!("files in {source} stay: that is no run or logged model of this cluster"));
             } else if trace.files.is_none() && !trace.is_erased {
-                plan.warnings.push("its manifest is unreadable or too long: any files in its run stay".into());
+                plan.warnings.push("its manifest is missing, malformed or too long: any files in its run stay".into());
             }
         }
 
+        let mut volumes = Vec::new();
         let mut is_found = false;
         for path in &paths {
             let left = match self.erase_source(path, trace, reason).await {
                 Ok((volume, copies)) => {
                     is_found |= !copies.holders.is_empty();
-                    self.list_copies(path, volume, &copies, plan).await?;
+                    self.list_copies(path, volume.id(), &copies, plan).await?;
+                    volumes.push(volume);
                     copies
                         .has_changed_files
                         .then(|| "they have other contents, now or in a snapshot or clone".to_string())
                 }
-                Err(error) if error.is_transient() => return Err(error),
-                Err(error) => Some(error.to_string()),
+                Err(error) if is_out_of_reach(&error) => Some(error.to_string()),
+                Err(error) => return Err(error),
             };
             if let Some(why) = left {
                 is_found = true;
@@ -66,7 +68,7 @@ impl Ledger {
         if !(is_found || paths.is_empty() || trace.is_erased) {
             plan.warnings.push(format!("its files were not found in {}: they may have moved", paths.join(" or ")));
         }
-        Ok(())
+        Ok(volumes)
     }
 
     async fn erase_source(
@@ -74,7 +76,7 @@ impl Ledger {
         source: &str,
         trace: &VersionTrace,
         reason: Option<&str>,
-    ) -> Result<(VolumeId, SourceCopies)> {
+    ) -> Result<(Volume, SourceCopies)> {
         // The run may be closed to the governor, or be only in snapshots. The leader follows the rest of the path.
         let mut above = experiment_of(source).unwrap_or_default();
         while !above.is_empty() && permitted(optional(self.fs.metadata(above).await))?.flatten().is_none() {
@@ -84,7 +86,7 @@ impl Ledger {
         let dir = self.fs.locate(join(above, "")).await?;
         let copies =
             dir.volume.erase_source(self.fs.cred(), dir.found.ino, &source[above.len()..], trace, reason).await;
-        Ok((dir.volume.id(), copies.at(source)?))
+        Ok((dir.volume, copies.at(source)?))
     }
 
     async fn list_copies(&self, path: &str, own: VolumeId, copies: &SourceCopies, plan: &mut ErasePlan) -> Result<()> {
@@ -105,4 +107,10 @@ impl Ledger {
         }
         Ok(())
     }
+}
+
+/// Whether no repetition could remove the files. A publisher chooses the source, so this must not prevent an erasure.
+fn is_out_of_reach(error: &Error) -> bool {
+    let is_unfit = matches!(error.refusal(), Some(Refusal::Invalid { .. } | Refusal::TooLarge { .. }));
+    is_unfit || error.is_bad_path() || error.is_gone() || error.is_unwritable()
 }

@@ -131,6 +131,7 @@ code_enum!(Step {
     181 => Relocate { volume, moves },
     182 => Rebind { volume, change },
     183 => Restrict { volume, list },
+    115 => EraseFiles { volume, files },
     190 => Image(step),
     200 => Mirror { volume, step },
     210 => Locate { space, step },

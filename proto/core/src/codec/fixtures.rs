@@ -22,7 +22,9 @@ use super::wire::Code;
 use super::{decode, encode, encode_born, encode_gone};
 use crate::access::Acl;
 use crate::access::capability::Capability;
-use crate::access::guard::{DirLookup, Junction, Junctions, LiftAsk, Product, SourceCopies, VersionTrace};
+use crate::access::guard::{
+    ComparedFile, DirLookup, ErasedPage, Junction, Junctions, LiftAsk, Product, SourceCopies, VersionTrace,
+};
 use crate::access::principal::Principal;
 use crate::entry::{Caller, Command, Cred, Entry};
 use crate::governance::Governing;
@@ -173,7 +175,7 @@ fn formats() -> Vec<Format> {
         Tenant TenantUpdate Tier TierId TierRule Timestamp Token Transfer TransferStats TrashCommand TrustCommand
         TrustConfig TrustOutcome TrustRecord Unneeded User Volume VolumeAsk WriteBackItem XattrMode XattrName
         DirLookup Junction Junctions RingDates Fence FencedCommand Promotion PromotionCommand PromotionStage
-        AuditArchive ReplacedVolume SourceCopies VersionTrace RestrictionCursor
+        AuditArchive ReplacedVolume ComparedFile ErasedPage SourceCopies VersionTrace RestrictionCursor
         Lift LiftAsk LiftRequest Product
         Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent SnapshotHold
         Claim Handover Lineage Marks Role Stance Takeover SlotSwap

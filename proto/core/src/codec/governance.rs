@@ -1,7 +1,9 @@
 //! Encoding of governance records, commands and messages.
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
-use crate::access::guard::{DirLookup, Junction, Junctions, LiftAsk, Product, SourceCopies, VersionTrace};
+use crate::access::guard::{
+    ComparedFile, DirLookup, ErasedPage, Junction, Junctions, LiftAsk, Product, SourceCopies, VersionTrace,
+};
 use crate::governance::audit::{AuditArchive, Event, RingDates, RingIndex};
 use crate::governance::catalog::{CatalogEntry, ReplacedVolume};
 use crate::governance::erasures::Erasure;
@@ -134,6 +136,8 @@ code_enum!(VolumeAsk {
     117 => EraseSource { dir, path, version, reason },
     118 => Withhold { dir, erasure, reason },
     119 => IsErased(tree),
+    120 => ErasedPage { epoch, dir, after },
+    121 => SnapshotCaches,
     172 => Cover { policy, dry_run },
     173 => BindRoot { policy, user, map_version },
     174 => NestedVolumes { map_version },
@@ -173,6 +177,8 @@ code_enum!(GovernAnswer {
     116 => VersionTrace(trace),
     117 => SourceCopies(copies),
     118 => IsErased(is_erased),
+    120 => ErasedPage(page),
+    121 => SnapshotCaches { expire_in_ms },
     172 => Volumes(all),
     161 => LiftRequests(requests),
     162 => Products { list, next },
@@ -186,6 +192,8 @@ code_struct!(Restriction { inherited, is_erased });
 code_struct!(RestrictionSummary { position, policies, has_erasures });
 code_struct!(Birth { ino, time });
 code_struct!(VersionTrace { tree, is_erased, sources, files });
+code_struct!(ComparedFile { birth, contents, entry });
+code_struct!(ErasedPage { versions, next });
 code_struct!(SourceCopies { holders, has_changed_files });
 code_struct!(ReleaseIdentity { site, tenant, space, volume, ledger, tree });
 code_struct!(Lift { policy, space, volume, dir, path, input, reason });

@@ -12,10 +12,11 @@ use super::proposals::Proposal;
 use super::protection::Protection;
 use super::requests::AccessRequest;
 use super::{Change, Expr, Rules};
-use crate::access::guard::{DirLookup, Junctions, LiftAsk, Product, SourceCopies, VersionTrace};
+use crate::access::guard::{DirLookup, ErasedPage, Junctions, LiftAsk, Product, SourceCopies, VersionTrace};
 use crate::access::principal::Principal;
 use crate::codec::{self, CodecError};
 use crate::ids::{Epoch, Ino, SlotId, SpaceId, VolumeId};
+use crate::name::Name;
 use crate::namespace::inode::{Attr, SlotRef};
 use crate::namespace::restrictions::Inherited;
 use crate::namespace::snapshot::PinUsage;
@@ -88,10 +89,15 @@ pub enum VolumeAsk {
     /// `Erasing`. Removes a version from a directory of releases, and a part of its files. Governors only; needs
     /// feature level 6. The leader fills in the erasure's tenant, user and time.
     Erase { dir: Ino, erasure: Erasure, reason: String },
-    /// `ErasedVersions`: those that a directory of releases still has. It needs no permission. Nodes before feature
+    /// `ErasedPage`; see [`crate::access::guard::ErasureFilter::versions`]. It needs no permission. Nodes before feature
     /// level 12 lack it.
+    ErasedPage { epoch: Option<Epoch>, dir: Ino, after: Option<Name> },
+    /// `SnapshotCaches`, for the volume's space. It needs no permission. Nodes before feature level 12 lack it.
+    SnapshotCaches,
+    /// Refused, because its answer has no bound: use `ErasedPage`.
     ErasedVersions { epoch: Option<Epoch>, dir: Ino },
     /// `VersionTrace`; see [`crate::access::guard::trace_version`]. Governors only; needs feature level 12.
+    /// The answer is `Erasing` while the manifest is being read.
     TraceVersion { dir: Ino, version: u64 },
     /// `SourceCopies`; see [`crate::access::guard::find_source`]. With a reason, the files are erased. Governors only;
     /// needs feature level 12. The answer is `Erasing` while files remain to be hashed.
@@ -200,6 +206,10 @@ pub enum GovernAnswer {
     Erasing { more: bool },
     /// Their numbers.
     ErasedVersions(Vec<u64>),
+    /// A page.
+    ErasedPage(ErasedPage),
+    /// For how long clients may still answer from what they have cached of snapshots.
+    SnapshotCaches { expire_in_ms: u64 },
     /// Where a version is, and where it came from.
     VersionTrace(VersionTrace),
     /// As they were before the request.

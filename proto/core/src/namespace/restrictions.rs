@@ -7,6 +7,7 @@
 //! - Each change gets the space's next position, from which mirrors read on.
 
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use super::fail::Fail;
 use super::inode::{Dirent, Kind};
@@ -24,6 +25,8 @@ use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys, machine};
 
+/// How long a client answers from its cache of a snapshot after the last reply, and so may miss a deletion or an erasure.
+pub const SNAPSHOT_CACHE_TTL: Duration = Duration::from_secs(10);
 /// The most directories of one step, and of one page.
 pub const MAX_BATCH: usize = 64;
 /// The most policies that one directory inherits.
@@ -157,6 +160,14 @@ pub fn page(view: &dyn View, space: SpaceId, after: u64) -> Result<(Vec<(Birth, 
 /// The store failed.
 pub fn space_of(view: &dyn View, volume: VolumeId) -> Result<Option<SpaceId>, ViewError> {
     Ok(split(records::head(view, volume))?.ok().map(|head| head.space))
+}
+
+/// The space of a volume, unless it has never had a snapshot.
+///
+/// # Errors
+/// The store failed.
+pub fn space_with_snapshots(view: &dyn View, volume: VolumeId) -> Result<Result<Option<SpaceId>, Refusal>, ViewError> {
+    Ok(split(records::head(view, volume))?.map(|head| (head.epoch.0 > 1).then_some(head.space)))
 }
 
 /// With the position of its last change.

@@ -126,6 +126,13 @@ pub enum Step {
         /// By directory.
         list: Vec<(crate::governance::hints::Birth, super::restrictions::Restriction)>,
     },
+    /// Erases and unlinks files. Fails with `Changed` unless all are as they were when they were compared.
+    EraseFiles {
+        /// The volume of their entries.
+        volume: VolumeId,
+        /// At most [`super::restrictions::MAX_BATCH`].
+        files: Vec<crate::access::guard::ComparedFile>,
+    },
     /// One step of a backup or an import ([`crate::image`]).
     Image(Box<crate::image::intake::ImageStep>),
     /// Notes how much of its source's restrictions a mirror has merged.

@@ -1,6 +1,8 @@
 //! Erased files are withheld in their whole space.
 
-use weft_core::access::guard::ErasureFilter;
+use std::collections::BTreeMap;
+
+use weft_core::access::guard::{ErasureFilter, VersionTrace, find_source, path_key};
 use weft_core::entry::Command;
 use weft_core::governance::hints::Birth;
 use weft_core::ids::Ino;
@@ -9,10 +11,10 @@ use weft_core::namespace::labels::Guard;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::namespace::restrictions::Restriction;
 use weft_core::namespace::step::Step;
-use weft_core::refusal::Reason;
+use weft_core::refusal::{Reason, Refusal};
 
 use super::clones::take;
-use super::group::{Group, SPACE, VOLUME};
+use super::group::{Group, SPACE, VOLUME, commit, inline};
 
 #[test]
 fn an_erasure_holds_in_snapshots_and_does_not_guard_the_space() {
@@ -37,4 +39,32 @@ fn an_erasure_holds_in_snapshots_and_does_not_guard_the_space() {
 
     let bulk = ask(Query::Contents { dir: Ino::ROOT, after: None });
     assert!(matches!(bulk, Ok(Answer::Contents { files, .. }) if files.len() == 1 && files[0].0.ino == kept.ino));
+}
+
+/// The step that erases the file `weights`, whose present contents count as the version's.
+fn compare(group: &Group, file: Birth) -> Command {
+    let mut trace = VersionTrace::default();
+    trace.files = Some(vec![(path_key("weights"), 7)]);
+    let hashes = BTreeMap::from([((VOLUME, file, group.attr(file.ino).version), 7)]);
+
+    let found = find_source(&group.records, VOLUME, Ino::ROOT, "", &trace, &hashes).unwrap().unwrap();
+    Command::Step(Step::EraseFiles { volume: VOLUME, files: found.files })
+}
+
+#[test]
+fn a_write_that_races_with_an_erasure_is_kept_or_refused() {
+    let mut group = Group::new();
+    group.own(Command::RaiseFeatureLevel(FeatureLevel::REFERENCES.0)).reply.unwrap();
+    let file = Birth::from(&group.create("weights"));
+    let write = || commit(file.ino, vec![inline(0, b"data")]);
+    group.ask(write()).unwrap();
+
+    let stale = compare(&group, file);
+    group.ask(write()).unwrap();
+    assert_eq!(group.own(stale).reply, Err(Refusal::Changed));
+    assert!(ErasureFilter::of(&group.records, VOLUME).unwrap().is_none());
+
+    group.own(compare(&group, file)).reply.unwrap();
+    assert_eq!(group.attr(file.ino).nlink, 0);
+    assert_eq!(group.ask(write()).unwrap_err().reason(), Reason::Erased);
 }

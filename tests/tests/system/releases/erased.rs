@@ -2,20 +2,25 @@
 
 use weft_tests::Cluster;
 
+use crate::fsck::flip;
+
 #[test]
 fn no_snapshot_clone_or_rollback_brings_an_erased_version_back() {
     let cluster = Cluster::start(1);
     let shell = cluster.shell();
-    shell.run(
+    let said = shell.run(
         "weft volume create v; for n in 1 2 3; do seq $n 9999 >f; weft dataset publish f /v/d; done
         weft snapshot create v@s; weft volume clone v@s c; weft dataset retire /v/d@2
-        for n in 2 3; do weft dataset erase /v/d@$n --reason asked; done",
+        for n in 2 3; do weft dataset erase /v/d@$n --reason asked 2>&1; done",
     );
+    assert_eq!(said.matches("caches of snapshots").count(), 1, "only the first erasure waits: {said}");
     for command in ["cat /v/.snapshot/s/d/2/f", "cat /c/d/3/f", "restore /v/d --from s --to /v/again"] {
         shell.fails(&format!("weft {command}"), "erased");
     }
     shell.run("weft cat /v/again/1/f; weft snapshot rollback v@s --discard-releases");
 
+    shell.run("for top in /v /c /v/.snapshot/s; do weft cat $top/d/@latest/f | cmp - <(seq 9999); done");
+    shell.run("weft dataset retire /c/d@3; weft cat /c/d/@latest/f");
     shell.fails("weft dataset show /v/d@3", "erased by");
     assert_eq!(shell.json("weft dataset show /v/d --json")["version"], 1);
     shell.run(
@@ -45,4 +50,22 @@ fn the_files_in_the_run_go_too_although_the_governor_may_not_read_them() {
     assert_eq!(admin.run(&format!("weft ls /v/{run}")), "notes");
     admin.fails(&format!("weft cat /v/.snapshot/s/{run}/weights"), "erased");
     assert_eq!(maria.json("weft model erase /v/m@1 --dry-run --json")["holders"][0]["name"], "v@s");
+}
+
+#[test]
+fn an_unreadable_file_in_the_run_fails_the_erasure_and_a_repeat_finishes_it() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    let run = "/v/7/runs/00000007ffffffffffffffffffffffff/artifacts";
+    shell.run(&format!(
+        "weft volume create v; weft mkdir -p {run}; seq 99999 >f; weft put f {run}/weights
+        weft model publish weft:{run} /v/m; seq -f 'row %g' 99999 >g; weft put g {run}/weights"
+    ));
+    assert_eq!(flip(&cluster.nodes[0].directory.join("data/chunks/segments"), b"row 54321"), 1);
+
+    shell.fails("weft model erase /v/m@1 --reason asked", "incomplete");
+    shell.fails("weft cat /v/m/1/weights", "erased");
+
+    shell.run(&format!("weft put f {run}/weights; weft model erase /v/m@1 --reason asked"));
+    assert_eq!(shell.run(&format!("weft ls {run}")), "");
 }

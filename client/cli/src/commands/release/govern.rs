@@ -1,5 +1,7 @@
 //! `protect`, `propose` and `erase`.
 
+use std::time::Duration;
+
 use serde_json::json;
 use weft_client::governance::Expr;
 use weft_dataops::governance::inbox::Item;
@@ -63,8 +65,11 @@ pub(super) async fn erase(
     reason: Option<&str>,
     json: bool,
 ) -> Result<(), Failure> {
+    let on_wait = |left: Duration| {
+        output::note(format!("waiting {:.1} s until clients' caches of snapshots have expired", left.as_secs_f64()));
+    };
     let plan = match reason {
-        Some(reason) => releases.erase(path, version, reason).await,
+        Some(reason) => releases.erase_with(path, version, reason, on_wait).await,
         None => releases.plan_erase(path, version).await,
     };
     let plan = plan.doing("erase")?;

@@ -14,10 +14,13 @@ use crate::machine;
 use crate::name::{Name, XattrName};
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::{HISTORY, record_name};
-use crate::namespace::inode::{Extent, Inode, Kind};
+use crate::namespace::inode::{Dirent, Extent, Inode, Kind};
 use crate::namespace::layers::Layers;
-use crate::namespace::restrictions::Restriction;
-use crate::namespace::{records, snapshot};
+use crate::namespace::op::Op;
+use crate::namespace::outcome::Outcome;
+use crate::namespace::restrictions::{self, Restriction};
+use crate::namespace::tx::Tx;
+use crate::namespace::{lease, ops, records, snapshot};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 
@@ -78,12 +81,22 @@ pub struct SourceCopies {
 pub struct SourceFiles {
     /// For the governor.
     pub copies: SourceCopies,
-    /// The files to erase.
-    pub files: BTreeSet<Birth>,
-    /// Their entries in the volume that was asked: the directory, the name and the file.
-    pub entries: Vec<(Ino, Name, Ino)>,
+    /// The files that remain to be erased, once for each of their entries.
+    pub files: Vec<ComparedFile>,
     /// If there are any, nothing is decided: hash them, and search again.
     pub unhashed: Vec<UnreadFile>,
+}
+
+/// A file that has a version's contents in every volume and snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ComparedFile {
+    /// The file.
+    pub birth: Birth,
+    /// The volume and the [`Inode::version`] of all contents that were compared.
+    pub contents: Vec<(VolumeId, u64)>,
+    /// Its directory and name in the volume that was asked.
+    pub entry: Option<(Ino, Name)>,
 }
 
 /// A volume as it is, or a snapshot.
@@ -172,34 +185,24 @@ pub fn find_source(
         }
 
         let mut found = SourceFiles::default();
-        for (file, wanted) in candidates {
-            let mut contents = BTreeMap::new();
-            for state in &all {
-                if let Some(inode) = records::inode_if(&state.layers, state.volume, file.ino)?
-                    && inode.btime == file.time
-                    && inode.nlink > 0
-                    && (inode.size > 0 || state.snapshot.is_none())
-                {
-                    contents.insert((state.volume, file, inode.version), state);
-                }
-            }
-
-            if contents.keys().all(|id| hashes.get(id) == Some(&wanted)) {
-                found.files.insert(file);
-            } else {
+        let mut equal = BTreeMap::new();
+        for (birth, wanted) in candidates {
+            let contents = contents_of(&all, birth)?;
+            if contents.keys().any(|id| hashes.get(id).is_some_and(|hash| *hash != wanted)) {
                 found.copies.has_changed_files = true;
-            }
-
-            for (id, state) in contents {
-                if !hashes.contains_key(&id) && found.unhashed.len() < MAX_UNHASHED {
-                    found.unhashed.push(state.unread(space, file.ino)?);
+            } else if let Some((_, state)) = contents.iter().find(|(id, _)| !hashes.contains_key(*id)) {
+                if found.unhashed.len() < MAX_UNHASHED {
+                    found.unhashed.push(state.unread(space, birth.ino)?);
                 }
+            } else {
+                let contents = contents.keys().map(|(volume, _, version)| (*volume, *version)).collect();
+                equal.insert(birth, ComparedFile { birth, contents, entry: None });
             }
         }
 
         for state in &all {
             let mut held = state.files_at(top, path)?;
-            held.retain(|file| found.files.contains(&file.birth));
+            held.retain(|file| equal.contains_key(&file.birth));
             if !held.is_empty() {
                 found.copies.holders.push((state.volume, state.snapshot.clone()));
             }
@@ -207,13 +210,68 @@ pub fn find_source(
             if state.volume == volume && state.snapshot.is_none() {
                 for file in held {
                     let name = Name::parse(file.path.rsplit('/').next().unwrap_or_default().to_string())?;
-                    found.entries.push((file.parent, name, file.birth.ino));
+                    found.files.push(ComparedFile { entry: Some((file.parent, name)), ..equal[&file.birth].clone() });
                 }
+            }
+        }
+
+        for named in &found.files {
+            equal.remove(&named.birth);
+        }
+        for file in equal.into_values() {
+            if !Restriction::of(view, space, file.birth)?.is_erased {
+                found.files.push(file);
             }
         }
         Ok(found)
     };
     split(find())
+}
+
+/// Compare-and-swap: restricts and unlinks the files, unless one has been written or renamed since [`find_source`].
+pub(crate) fn erase_files(tx: &mut Tx<'_>, files: &[ComparedFile]) -> Result<Outcome, Fail> {
+    let group = tx.group;
+    let all = states(group, tx.volume)?;
+    for file in files {
+        for ((volume, _, version), state) in contents_of(&all, file.birth)? {
+            if !file.contents.contains(&(volume, version)) {
+                return Err(Refusal::Changed.into());
+            }
+
+            // The holder of a lease may have cached the file, or have writes to it queued.
+            let dir = state.inode(file.birth.ino)?.parent;
+            if state.snapshot.is_none() && !lease::leases_on(group, volume, dir)?.is_empty() {
+                return Err(Refusal::Leased { volume, dir }.into());
+            }
+        }
+
+        if let Some((parent, name)) = &file.entry {
+            tx.guard_every_lease(*parent)?;
+            let named = records::dirent(&tx.seen(tx.volume)?, tx.volume, *parent, name)?;
+            if !matches!(named, Some(Dirent::Inode { ino, .. }) if ino == file.birth.ino) {
+                return Err(Refusal::Changed.into());
+            }
+            ops::run(tx, &Op::Unlink { parent: *parent, name: name.clone() })?;
+        }
+    }
+
+    let list: Vec<_> = files.iter().map(|file| (file.birth, Restriction::erased())).collect();
+    restrictions::restrict(tx, &list)
+}
+
+/// The contents that a file has in its space, each with the first state that has them.
+fn contents_of<'s, 'v>(all: &'s [State<'v>], file: Birth) -> Result<BTreeMap<ContentId, &'s State<'v>>, ViewError> {
+    let mut contents = BTreeMap::new();
+    for state in all {
+        if let Some(inode) = records::inode_if(&state.layers, state.volume, file.ino)?
+            && inode.btime == file.time
+            && inode.nlink > 0
+            && (inode.size > 0 || state.snapshot.is_none())
+        {
+            contents.entry((state.volume, file, inode.version)).or_insert(state);
+        }
+    }
+    Ok(contents)
 }
 
 /// The record of a version's publication in a ledger's history.
@@ -291,8 +349,11 @@ impl State<'_> {
         if inode.kind == Kind::Directory {
             return self.files(ino);
         }
-        let name = names.last().copied().unwrap_or_default();
-        Ok(File::of(inode.parent, name.into(), ino, &inode).into_iter().collect())
+
+        // With several hard links, the inode may name another parent.
+        let Some((name, above)) = names.split_last() else { return Ok(Vec::new()) };
+        let parent = descend(&self.layers, self.volume, top.ino, above)?;
+        Ok(parent.and_then(|parent| File::of(parent, name.to_string(), ino, &inode)).into_iter().collect())
     }
 
     fn files(&self, top: Ino) -> Result<Vec<File>, Fail> {
@@ -303,7 +364,7 @@ impl State<'_> {
             count += self.inode(dir)?.size;
             Refusal::check_size("the list of files to compare", count, MAX_ENTRIES)?;
 
-            for (name, ino) in entries(&self.layers, self.volume, dir)? {
+            for (name, ino) in entries(&self.layers, self.volume, dir, None, usize::MAX)? {
                 let inode = self.inode(ino)?;
                 if inode.kind == Kind::Directory {
                     dirs.push((ino, format!("{prefix}{name}/")));

@@ -44,11 +44,14 @@ use crate::namespace::{records, snapshot};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 pub use below::{GovernedJunction, governed_junctions};
+pub(crate) use copies::erase_files;
 pub use copies::{
-    ContentId, SOURCE_XATTR, SourceCopies, SourceFiles, UnreadFile, VersionTrace, find_source, path_key, trace_version,
+    ComparedFile, ContentId, SOURCE_XATTR, SourceCopies, SourceFiles, UnreadFile, VersionTrace, find_source, path_key,
+    trace_version,
 };
 pub use edit::{Edit, Mirrored, for_mirror};
-pub use erased::ErasureFilter;
+pub(crate) use erased::check_write;
+pub use erased::{ErasedPage, ErasureFilter};
 pub use index::BindingCache;
 pub use ledger::{
     LedgerFacts, dependents_of, ledger_facts, links_to, may_have_dependent, moved_aliases, version_birth, version_named,

@@ -37,6 +37,8 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
     if let Some(outcome) = mirror::op::intercept(tx, op)? {
         return Ok(outcome);
     }
+    crate::access::guard::check_write(tx, op)?;
+
     match op {
         Op::Mkdir { parent, name, mode } => mkdir::mkdir(tx, *parent, name, *mode),
         Op::Create { parent, name, mode, exclusive } => create::create(tx, *parent, name, *mode, *exclusive),
