@@ -9,7 +9,7 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
-use weft_core::ids::{NodeId, SiteId, VolumeId};
+use weft_core::ids::{Epoch, NodeId, SiteId, VolumeId};
 use weft_core::mirror::frame::MirrorRequest;
 use weft_core::refusal::Refusal;
 use weft_core::storage::{LazyStatus, SubscriptionStatus};
@@ -40,6 +40,8 @@ pub(crate) struct Fleet {
     budget_bytes: usize,
     links: Mutex<BTreeMap<SiteId, Arc<tokio::sync::Mutex<SharedLinks>>>>,
     pub(super) offers: Offers,
+    /// For each snapshot that earlier releases read, the position up to which no restriction forbids that.
+    pub(super) checked_restrictions: Mutex<BTreeMap<(VolumeId, Epoch), u64>>,
     pub(super) reports: Mutex<BTreeMap<VolumeId, Arc<tokio::sync::Mutex<Reports>>>>,
     pub(super) missing_inputs: Mutex<BTreeMap<VolumeId, Arc<tokio::sync::Mutex<MissingInputs>>>>,
     /// The last known leader of each lazy mirror's source, and its address.
@@ -63,6 +65,7 @@ impl Fleet {
             budget_bytes,
             links: Mutex::default(),
             offers: Offers::default(),
+            checked_restrictions: Mutex::default(),
             reports: Mutex::default(),
             missing_inputs: Mutex::default(),
             sources: Mutex::default(),

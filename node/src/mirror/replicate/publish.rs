@@ -2,11 +2,13 @@
 
 use bytes::Bytes;
 use weft_core::broken::Bug;
+use weft_core::level::FeatureLevel;
 use weft_core::mirror::frame::MirrorRequest;
 use weft_core::mirror::{CommonSnapshot, DeltaCursor, DestinationState, MirrorStep, Transfer, check};
 use weft_core::refusal::Refusal;
 
 use super::{Replicator, gone, source};
+use crate::mirror::restrictions::restart_transfer;
 use crate::mirror::serve::step;
 
 impl Replicator {
@@ -40,6 +42,7 @@ impl Replicator {
         match Box::pin(self.take_restrictions(target, transfer.volume, epoch, epoch)).await {
             // The last copy of a deleted source has the restrictions that came with its offer.
             Ok(()) | Err(Refusal::NoVolume { .. }) => {}
+            Err(refusal) if self.group.level()? < FeatureLevel::REFERENCES => return Err(restart_transfer(refusal)),
             Err(refusal) => return Err(refusal),
         }
 

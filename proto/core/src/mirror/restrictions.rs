@@ -5,10 +5,12 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::access::guard::{seen, split};
+use crate::access::guard::{Target, path_of, seen, split};
 use crate::governance::hints::Birth;
 use crate::ids::{Epoch, SpaceId, VolumeId};
+use crate::namespace::bindings::Bindings;
 use crate::namespace::fail::Fail;
+use crate::namespace::labels::ancestry;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records;
 use crate::namespace::restrictions::{Restriction, RestrictionSummary, page, space_of};
@@ -85,33 +87,62 @@ pub fn erased(view: &dyn View, space: SpaceId) -> Result<Vec<Birth>, ViewError> 
     }
 }
 
-/// Checks that a site which cannot enforce restrictions may have the difference between two snapshots. An erasure alone
-/// does not stall it, since it drops the version only with its next transfer.
+/// Checks that a site which cannot enforce restrictions may have the difference between two snapshots. An erased version
+/// that it has already does not stall it, since it drops that only with a later transfer.
 pub fn check_unrestricted(
     view: &dyn View,
     volume: VolumeId,
     from: Epoch,
     to: Epoch,
 ) -> Result<Result<(), Refusal>, ViewError> {
-    split(check(view, volume, from, to))
+    split(check(view, volume, from, to, 0).map(drop))
 }
 
-fn check(view: &dyn View, volume: VolumeId, from: Epoch, to: Epoch) -> Result<(), Fail> {
-    // A replica that lags may lack the volume, and must still redirect to its leader.
-    let Some(space) = space_of(view, volume)? else { return Ok(()) };
-    if let Some(policy) = RestrictionSummary::of(view, space)?.policies.first() {
-        return Err(too_old(&format!("data that inherits policy {policy}")));
-    }
-    if from == to {
-        return Ok(());
-    }
+/// As [`check_unrestricted`], for the policies in one snapshot that were inherited after a position. Returns the last one.
+pub fn check_inherited_after(
+    view: &dyn View,
+    volume: VolumeId,
+    epoch: Epoch,
+    position: u64,
+) -> Result<Result<u64, Refusal>, ViewError> {
+    split(check(view, volume, epoch, epoch, position))
+}
 
-    for dir in erased(view, space)? {
-        if has(view, volume, to, dir)? && (from.0 == 0 || !has(view, volume, from, dir)?) {
-            return Err(too_old("an erased version"));
+fn check(view: &dyn View, volume: VolumeId, from: Epoch, to: Epoch, mut position: u64) -> Result<u64, Fail> {
+    // A replica that lags may lack the volume, and must still redirect to its leader.
+    let Some(space) = space_of(view, volume)? else { return Ok(position) };
+    let path = |dir: Birth| path_of(view, volume, &Target { epoch: Some(to), ino: dir.ino, name: None });
+
+    loop {
+        let (found, last) = page(view, space, position)?;
+        if last <= position {
+            return Ok(position);
+        }
+        position = last;
+
+        for (dir, restriction) in found {
+            let may_bring_erased = restriction.is_erased && from != to;
+            if may_bring_erased && has(view, volume, to, dir)? && (from.0 == 0 || !has(view, volume, from, dir)?) {
+                let what = format!("{} was erased", path(dir)?);
+                return Err(too_old(&what, "delete the snapshots that have it"));
+            }
+
+            for each in restriction.in_force() {
+                if has(view, volume, to, dir)? && !is_attached(view, volume, to, dir, &each.policy)? {
+                    let what = format!("{} inherits policy {}", path(dir)?, each.policy);
+                    return Err(too_old(&what, "attach that policy above it, or lift it"));
+                }
+            }
         }
     }
-    Ok(())
+}
+
+/// Whether a policy is bound to a directory or one above it, which earlier releases enforce.
+fn is_attached(view: &dyn View, volume: VolumeId, epoch: Epoch, dir: Birth, policy: &str) -> Result<bool, Fail> {
+    let chain = ancestry(&seen(view, volume, Some(epoch))?, volume, dir.ino)?;
+    let mut bindings = Bindings::of(view, records::head(view, volume)?.space)?.list;
+    bindings.retain(|each| each.holds_in(volume) && each.bound.policy == policy);
+    Ok(bindings.iter().any(|each| chain.iter().any(|(ino, inode)| each.bound.is_on(*ino, inode))))
 }
 
 fn has(view: &dyn View, volume: VolumeId, epoch: Epoch, dir: Birth) -> Result<bool, Fail> {
@@ -119,10 +150,10 @@ fn has(view: &dyn View, volume: VolumeId, epoch: Epoch, dir: Birth) -> Result<bo
     Ok(records::inode_if(&layers, volume, dir.ino)?.is_some_and(|inode| inode.btime == dir.time))
 }
 
-fn too_old(what: &str) -> Fail {
+fn too_old(what: &str, remedy: &str) -> Fail {
     let why = format!(
-        "the source has {what}, which the mirror's site would not protect below feature level 12: install a newer weft \
-         there, and run `weft cluster upgrade`"
+        "the source's {what}, and the mirror's site would not protect it below feature level 12: install a newer weft \
+         there, and run `weft cluster upgrade`. Or, at the source, {remedy}"
     );
     Refusal::Invalid { why }.into()
 }

@@ -8,6 +8,7 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::restrictions::{Inherited, Restriction};
 use weft_core::namespace::step::Step;
 
+use crate::machine::clones::take;
 use crate::machine::group::{Group, SPACE, VOLUME};
 
 fn dir(ino: u64) -> Birth {
@@ -44,14 +45,28 @@ fn a_cursor_gets_only_changes_and_starts_over_at_a_restored_source() {
 }
 
 #[test]
-fn an_inherited_policy_stalls_an_older_site() {
+fn an_older_site_stalls_only_on_a_snapshot_with_restricted_data() {
     let mut group = Group::new();
-    let check = |group: &Group| check_unrestricted(&group.records, VOLUME, Epoch(0), Epoch(0)).unwrap();
-    restrict(&mut group, 10, Restriction::erased());
-    assert_eq!(check(&group), Ok(()));
+    let before = take(&mut group, VOLUME, "before").epoch;
+    let model = Birth::from(&group.create("model"));
+    let with = take(&mut group, VOLUME, "with").epoch;
+    let later = take(&mut group, VOLUME, "later").epoch;
 
-    restrict(&mut group, 11, Restriction::inheriting(vec![Inherited::new("risk", "/loans@1")]));
-    assert!(check(&group).unwrap_err().to_string().contains("inherits policy risk"));
+    let check = |group: &Group, from, to| check_unrestricted(&group.records, VOLUME, from, to).unwrap();
+    let change = |group: &mut Group, restriction| {
+        group.own(Command::Step(Step::Restrict { volume: VOLUME, list: vec![(model, restriction)] })).reply.unwrap();
+    };
+    let risk = Inherited::new("risk", "/loans@1");
+    change(&mut group, Restriction::inheriting(vec![risk.clone()]));
+    assert_eq!(check(&group, Epoch(0), before), Ok(()));
+    assert!(check(&group, with, with).unwrap_err().to_string().contains("inherits policy risk"));
+
+    change(&mut group, Restriction::inheriting(vec![risk.lifted()]));
+    assert_eq!(check(&group, before, with), Ok(()));
+
+    change(&mut group, Restriction::erased());
+    assert_eq!(check(&group, with, later), Ok(()));
+    assert!(check(&group, before, with).unwrap_err().to_string().contains("was erased"));
 }
 
 #[test]
