@@ -15,6 +15,17 @@ use crate::volume::Volume;
 const MAX_ASKED: usize = 1024;
 
 impl Client {
+    /// The strict policies that the caller governs, and that need a search for derived data. Each comes with the count
+    /// to pass to `Change::MarkCovered` afterwards.
+    pub async fn uncovered_policies(&self) -> Result<Vec<(String, u64)>> {
+        match self.ask(GovernAsk::Uncovered).await {
+            Ok(GovernAnswer::Uncovered(policies)) => Ok(policies),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// The names of the strict policies that the caller sees, sorted.
     pub async fn strict_policies(&self) -> Result<Vec<String>> {
         match self.ask(GovernAsk::StrictPolicies).await {

@@ -25,6 +25,8 @@ pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
         let damaged = findings.spaces_with_lost_chunks.iter().filter_map(|space| spaces.get(space));
         problems.extend(damaged.map(|volume| Problem::ChunksLost { volume: volume.name.clone() }));
 
+        problems.extend(findings.uncovered_policies.iter().cloned().map(|policy| Problem::DerivedDataOpen { policy }));
+
         let promoted = findings.unfenced_promotions.iter().filter_map(|id| name(*id));
         problems.extend(promoted.map(|volume| Problem::PromotionWaiting { volume }));
 

@@ -150,6 +150,8 @@ pub enum Problem {
     ChunksLost { volume: String },
     /// A rollback or a promotion waits for the volume's group or for a lease. Writes may still go to the old contents.
     PromotionWaiting { volume: String },
+    /// A mirror or a restore has brought a strict policy, and no governor has searched for earlier results since.
+    DerivedDataOpen { policy: String },
     /// The volume nears the number of files that one metadata group serves well.
     VolumeLarge { volume: String, files: u64 },
     /// The node's disk hangs, stays slow or has many read errors. If it is evicted, it receives no new chunks.
@@ -229,6 +231,7 @@ impl Problem {
             }
             VolumeWithoutRecords { .. } => "delete the volume, and restore it from a mirror",
             VolumeLarge { .. } => "put further data into a new volume: `weft volume create NAME --own-group --at PATH`",
+            DerivedDataOpen { .. } => "as a governor of this site, run `weft policy set NAME --strict`",
             PromotionWaiting { .. } => {
                 "wait; if it lasts, end the client whose lease `weft session list` shows as recalled"
             }
@@ -303,6 +306,7 @@ impl Problem {
             ReplicasSetAside { .. } => ("replicas_set_aside", Info),
             VolumeWithoutRecords { .. } => ("volume_without_records", Critical),
             VolumeLarge { .. } => ("volume_large", Warning),
+            DerivedDataOpen { .. } => ("derived_data_open", Warning),
             PromotionWaiting { .. } => ("promotion_waiting", Degraded),
             VotersShareHost { .. } => ("voters_share_host", Degraded),
             ReplicasShareHost { .. } => ("replicas_share_host", Degraded),
@@ -419,6 +423,7 @@ impl fmt::Display for Problem {
             VolumeLarge { volume, files } => {
                 write!(f, "volume {volume} has {files} files, and may outgrow its metadata group")
             }
+            DerivedDataOpen { policy } => write!(f, "earlier results may lack the strict policy {policy}"),
             PromotionWaiting { volume } => write!(f, "volume {volume} is still being rolled back or promoted"),
             VotersShareHost { group } => write!(f, "group {group} loses its quorum if one host fails"),
             ReplicasShareHost { pgs } => write!(f, "{pgs} placement groups have all their replicas on one host"),

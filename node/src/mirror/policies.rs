@@ -1,5 +1,6 @@
 //! Gives a mirror the policies, protected aliases and tenant of its source. They travel with each offer.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weft_core::access::guard::{self, Edit, Mirrored};
@@ -8,7 +9,7 @@ use weft_core::governance::{Change, GovernAnswer, GovernAsk};
 use weft_core::ids::VolumeId;
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::frame::{MirrorResponse, Offered};
-use weft_core::mirror::restrictions::check_unrestricted;
+use weft_core::mirror::restrictions::{attached_late, check_unrestricted};
 use weft_core::refusal::Refusal;
 use weft_core::site::{ClusterMap, Volume};
 
@@ -95,10 +96,25 @@ impl Mirrors {
             self.protect(group, volume, token, theirs).await?;
         }
 
-        match source.policies {
-            Some((policies, _)) => rebind(group, &self.map, volume, &Edit::Mirror(policies)).await,
-            None => Ok(()),
+        let Some((policies, _)) = source.policies else { return Ok(()) };
+        let late = group.read_local(|view| attached_late(view, volume, &policies))?;
+
+        // The first mark outlasts a crash, and the second a search that began in between.
+        self.mark_uncovered(group, &late).await?;
+        rebind(group, &self.map, volume, &Edit::Mirror(policies)).await?;
+        self.mark_uncovered(group, &late).await
+    }
+
+    /// Notes that results at this site may have been derived from data before it came under these policies.
+    pub(super) async fn mark_uncovered(&self, group: &Group, policies: &BTreeSet<String>) -> Result<(), Refusal> {
+        if self.site.key_store.is_none() || group.cluster_level() < FeatureLevel::REFERENCES {
+            return Ok(());
         }
+        for policy in policies {
+            let change = Change::MarkUncovered { policy: policy.clone() };
+            Box::pin(ask_as_node(&self.site, GovernAsk::Change(change))).await?;
+        }
+        Ok(())
     }
 
     async fn protect(

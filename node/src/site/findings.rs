@@ -5,6 +5,7 @@ use prometheus_client::encoding::text;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use weft_core::access::principal::Principal;
+use weft_core::governance::uncovered;
 use weft_core::ids::{GroupId, VolumeId};
 use weft_core::image::import::{self, Import, Supplier};
 use weft_core::machine;
@@ -46,6 +47,11 @@ pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &C
             && let Ok(waiting) = super::promotion::unfenced(&group)
         {
             findings.unfenced_promotions = waiting.iter().map(|promotion| promotion.promoted.0).collect();
+        }
+        if group.id() == GroupId::SYSTEM
+            && let Ok(policies) = group.read_local(uncovered::list)
+        {
+            findings.uncovered_policies = policies.into_iter().map(|(policy, _)| policy).collect();
         }
         findings.spaces_with_lost_chunks.extend(group.losses().spaces().iter().map(|space| space.0));
         findings.relocations.extend(group.relocations().report(map, group.id()));
@@ -92,6 +98,9 @@ pub(crate) fn confine(findings: &mut pb::NodeFindings, user: &Principal, map: &C
     findings.large_volumes.retain(|large| sees(large.volume));
     findings.mirrors.retain(|mirror| sees(mirror.volume));
     findings.fence_trouble.clear();
+    if user.tenant.0 != 0 {
+        findings.uncovered_policies.clear();
+    }
 
     let own = map.volumes.iter().filter(|volume| user.sees(volume.tenant));
     let spaces: std::collections::BTreeSet<u64> = own.map(|volume| volume.space.0).collect();

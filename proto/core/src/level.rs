@@ -293,7 +293,10 @@ impl SiteCommand {
                 FeatureLevel::SIGN_IN
             }
             SiteCommand::Storage(command) if command.needs_handover() => FeatureLevel::HANDOVER,
-            SiteCommand::Govern { change: Change::FollowPolicy { .. }, .. } => FeatureLevel::REFERENCES,
+            SiteCommand::Govern {
+                change: Change::FollowPolicy { .. } | Change::MarkUncovered { .. } | Change::MarkCovered { .. },
+                ..
+            } => FeatureLevel::REFERENCES,
             SiteCommand::Storage(_) | SiteCommand::Govern { change: Change::TakePolicy { .. }, .. } => {
                 FeatureLevel::LOCATORS
             }

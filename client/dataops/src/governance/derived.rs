@@ -85,7 +85,8 @@ pub(super) fn find<'a>(fs: &'a Fs, policy: &'a str, attaching: Option<String>) -
         let known = all.into_iter().find(|each| each.name == policy);
         let mut attached = known.ok_or_else(|| policies::missing(policy))?.paths;
         attached.extend(attaching);
-        if attached.is_empty() {
+        // A mirror may bring results without the data that they inherit from.
+        if attached.is_empty() && Box::pin(super::strict::check_not_inherited(fs, policy)).await.is_ok() {
             return Ok(Coverage { problems, ..Coverage::default() });
         }
 

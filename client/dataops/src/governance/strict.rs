@@ -93,6 +93,21 @@ pub async fn plan(fs: &Fs, name: &str, attaching: Option<&str>) -> Result<Covera
 /// Lets everything that is derived from a policy's data inherit it. It goes on after a problem, and can be repeated.
 pub fn cover<'a>(fs: &'a Fs, name: &'a str) -> BoxFuture<'a, Result<Coverage>> {
     Box::pin(async move {
+        let uncovered = fs.client().uncovered_policies().await?;
+        let due = uncovered.into_iter().find(|(policy, _)| policy == name);
+
+        let done = restrict_derived(fs, name).await?;
+        if let Some((policy, events)) = due
+            && done.problems.is_empty()
+        {
+            fs.client().govern(Change::MarkCovered { policy, events }).await?;
+        }
+        Ok(done)
+    })
+}
+
+fn restrict_derived<'a>(fs: &'a Fs, name: &'a str) -> BoxFuture<'a, Result<Coverage>> {
+    Box::pin(async move {
         let mut done = Coverage::default();
         match below::cover(fs, name, false).await {
             Ok(volumes) => done.volumes = volumes,

@@ -1,11 +1,13 @@
 //! Merges the source's restrictions into the mirror's, before the data that they cover is published.
 
+use std::collections::BTreeSet;
+
 use weft_core::entry::Command;
 use weft_core::ids::{Epoch, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::DestinationState;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
-use weft_core::mirror::restrictions::RestrictionCursor;
+use weft_core::mirror::restrictions::{RestrictionCursor, inherited_late};
 use weft_core::namespace::restrictions::MAX_BATCH;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
@@ -39,9 +41,13 @@ impl Replicator {
                 None => return Ok(()),
             };
 
+            let mut late = BTreeSet::new();
             for batch in list.chunks(MAX_BATCH) {
                 restrict(&self.group, volume, batch.to_vec()).await?;
+                late.extend(self.group.read_local(|view| inherited_late(view, volume, batch))?);
             }
+            self.mirrors.mark_uncovered(&self.group, &late).await?;
+
             if next != after {
                 self.group.propose(None, Command::Step(Step::NoteRestrictions { volume, cursor: next })).await?;
             }

@@ -12,7 +12,7 @@ use super::protection::{self, Protection, ProtectionUpdate};
 use super::releases;
 use super::requests::{self, RequestState};
 use super::{Counters, Expr, Membership, Policy, Rules, Tenant, governs, rules};
-use super::{sign_in, strict};
+use super::{sign_in, strict, uncovered};
 use crate::access::delegation;
 use crate::access::principal::{FEDERATED, Principal, check_name};
 use crate::ids::{PrincipalId, SpaceId, TenantId, VolumeId};
@@ -86,6 +86,10 @@ pub enum Change {
     /// As `TakePolicy`, with its strictness. Unless it `is_attached` at the source, it leaves a policy of another origin
     /// alone: the source may have inherited it from here. Nodes only; needs feature level 12.
     FollowPolicy { volume: VolumeId, site: String, policy: Box<Policy>, is_strict: bool, is_attached: bool },
+    /// Notes that a policy needs a search for derived data. Nodes only; needs feature level 12.
+    MarkUncovered { policy: String },
+    /// Notes a complete search that began after this many of those. Governors only; needs feature level 12.
+    MarkCovered { policy: String, events: u64 },
     /// As `ProtectMirror`, but it keeps those that the mirror with this token has not brought. Nodes only; needs feature
     /// level 12.
     MergeProtections { volume: VolumeId, token: u64, protections: Vec<Protection> },
@@ -188,6 +192,10 @@ pub(crate) fn apply_from(
         Change::SetPolicy { name, create, update } => cx.set_policy(name, *create, update)?,
         Change::DeletePolicy { name } => cx.delete_policy(name)?,
         Change::SetStrict { policy, is_strict } => cx.set_strict(policy, *is_strict)?,
+        Change::MarkCovered { policy, events } => {
+            cx.check_governs(cx.policy(policy)?.tenant)?;
+            uncovered::clear(cx.out, policy, *events)?;
+        }
         Change::SetUser { name, groups, roles } => cx.set_user(name, groups, roles)?,
         Change::Request { policy, path, reason, seconds } => requests::create(&mut cx, policy, path, reason, *seconds)?,
         Change::Decide { id, state } => requests::decide(&mut cx, *id, *state)?,
@@ -233,9 +241,18 @@ pub(crate) fn apply_from(
             sign_in::sign_in(&mut cx, person)?;
         }
         Change::ProtectMirror { volume, protections } => protection::mirror(cx.out, *volume, protections)?,
+        Change::MarkUncovered { policy } => {
+            check_name(policy)?;
+            uncovered::mark(cx.out, policy)?;
+        }
         Change::FollowPolicy { volume, site, policy, is_strict, is_attached } => {
             if *is_attached || cx.rules.policy(&policy.name).is_none() || cx.is_taken_from(site, &policy.name)? {
                 cx.take_policy(*volume, site, policy)?;
+                // An unknown policy has denied everyone.
+                if *is_strict && before.policy(&policy.name).is_some() && !strict::names(cx.out)?.contains(&policy.name)
+                {
+                    uncovered::mark(cx.out, &policy.name)?;
+                }
                 cx.take_strictness(site, &policy.name, *is_strict)?;
             }
         }

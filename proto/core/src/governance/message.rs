@@ -58,6 +58,8 @@ pub enum GovernAsk {
     ReceivedProtections { slot: SlotId, token: u64 },
     /// `StrictPolicies`: those that the caller sees. Nodes before feature level 12 lack it.
     StrictPolicies,
+    /// `Uncovered`: those that the caller governs. Nodes before feature level 12 lack it.
+    Uncovered,
     /// `LiftRequests`; see [`super::lifts::list`]. Needs feature level 12.
     LiftRequests,
     /// `AuditArchive`. Needs feature level 12.
@@ -234,6 +236,8 @@ pub enum GovernAnswer {
     MayHaveDependent(bool),
     /// Their names, sorted.
     StrictPolicies(Vec<String>),
+    /// See [`super::uncovered::list`].
+    Uncovered(Vec<(String, u64)>),
     /// `None` for an inode that does not exist.
     Governing(Vec<Option<Governing>>),
     /// By id, each with whether the caller may decide it.

@@ -22,6 +22,7 @@ mod sign_in;
 pub mod strict;
 #[cfg(test)]
 mod tests;
+pub mod uncovered;
 
 pub use change::{Change, PolicyUpdate, TenantUpdate};
 pub(crate) use change::{apply, apply_from, hand_over_share, raise_version};

@@ -63,6 +63,8 @@ fn site_class(table: u8) -> Option<Class> {
         173 | 174 | 178 | 179 => Some(Class::Cluster),
         // The catalog entries of replaced volumes.
         131 | 132 => Some(Class::Cluster),
+        // The policies that need a search for derived data.
+        177 => Some(Class::Cluster),
         // The holders of pins, and the dependents at other sites.
         super::holds::SPACE_HOLDS => Some(Class::Cluster),
         // Tiers and their rules, the directory of sites, and the origins of policies.

@@ -75,6 +75,11 @@ pub(crate) fn site_invitation(id: u64) -> Bytes {
     Key::of(SITE).u8(215).u64(id).done()
 }
 
+/// Whether a policy needs a search for derived data.
+pub(crate) fn site_uncovered(policy: &str) -> Bytes {
+    Key::of(SITE).u8(177).name(policy.as_bytes()).done()
+}
+
 /// The site from which a policy was taken.
 pub(crate) fn site_taken_policy(name: &str) -> Bytes {
     Key::of(SITE).u8(216).name(name.as_bytes()).done()

@@ -3,18 +3,20 @@
 //! A source that was restored or replaced gives its positions out again, so the changes form a hash chain. A cursor
 //! counts only at a source that has the same chain. Any other starts over, which is safe because restrictions only merge.
 
+use std::collections::BTreeSet;
+
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::access::guard::{Target, path_of, seen, split};
 use crate::governance::hints::Birth;
 use crate::ids::{Epoch, SpaceId, VolumeId};
-use crate::namespace::bindings::Bindings;
+use crate::namespace::bindings::{Bindings, Bound};
 use crate::namespace::fail::Fail;
 use crate::namespace::labels::ancestry;
 use crate::namespace::outcome::Outcome;
-use crate::namespace::records;
 use crate::namespace::restrictions::{Restriction, RestrictionSummary, page, space_of};
 use crate::namespace::tx::Tx;
+use crate::namespace::{records, snapshot};
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys};
@@ -85,6 +87,60 @@ pub fn erased(view: &dyn View, space: SpaceId) -> Result<Vec<Birth>, ViewError> 
         dirs.extend(found.into_iter().filter(|(_, each)| each.is_erased).map(|(dir, _)| dir));
         position = last;
     }
+}
+
+/// The policies that these restrictions bring to directories which a mirror has published already.
+pub fn inherited_late(
+    view: &dyn View,
+    volume: VolumeId,
+    list: &[(Birth, Restriction)],
+) -> Result<BTreeSet<String>, ViewError> {
+    let mut late = BTreeSet::new();
+    for (dir, restriction) in list {
+        for each in restriction.in_force() {
+            if !late.contains(&each.policy) && is_published(view, volume, *dir)? {
+                late.insert(each.policy.clone());
+            }
+        }
+    }
+    Ok(late)
+}
+
+/// As [`inherited_late`], for those of its source's bindings that a mirror lacks.
+pub fn attached_late(view: &dyn View, volume: VolumeId, theirs: &[Bound]) -> Result<BTreeSet<String>, ViewError> {
+    let mut late = BTreeSet::new();
+    let Some(space) = space_of(view, volume)? else { return Ok(late) };
+    let own = Bindings::of(view, space)?.list;
+    let own: BTreeSet<_> =
+        own.iter().map(|each| (each.bound.policy(), each.bound.dir, each.bound.path.is_empty())).collect();
+
+    for bound in theirs {
+        if own.contains(&(bound.policy(), bound.dir, bound.path.is_empty())) {
+            continue;
+        }
+
+        // Only a root is bound by its path alone.
+        let is_late = match bound.dir {
+            Some((ino, time)) => is_published(view, volume, Birth { ino, time })?,
+            None => bound.path.is_empty() && snapshot::above(view, volume, snapshot::NONE)?.is_some(),
+        };
+        if is_late {
+            late.insert(bound.policy.clone());
+        }
+    }
+    Ok(late)
+}
+
+/// A snapshot that cannot be searched counts as having the directory.
+fn is_published(view: &dyn View, volume: VolumeId, dir: Birth) -> Result<bool, ViewError> {
+    let mut epoch = snapshot::NONE;
+    while let Some(next) = snapshot::above(view, volume, epoch)? {
+        epoch = next.epoch;
+        if split(has(view, volume, epoch, dir))?.unwrap_or(true) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Checks that a site which cannot enforce restrictions may have the difference between two snapshots. An erased version

@@ -3,7 +3,7 @@
 use weft_core::entry::Command;
 use weft_core::governance::hints::Birth;
 use weft_core::ids::{Epoch, Ino};
-use weft_core::mirror::restrictions::{RestrictionCursor, changes, check_unrestricted, erased};
+use weft_core::mirror::restrictions::{RestrictionCursor, changes, check_unrestricted, erased, inherited_late};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::restrictions::{Inherited, Restriction};
 use weft_core::namespace::step::Step;
@@ -67,6 +67,17 @@ fn an_older_site_stalls_only_on_a_snapshot_with_restricted_data() {
     change(&mut group, Restriction::erased());
     assert_eq!(check(&group, with, later), Ok(()));
     assert!(check(&group, before, with).unwrap_err().to_string().contains("was erased"));
+}
+
+#[test]
+fn a_policy_is_late_only_for_published_data() {
+    let mut group = Group::new();
+    let model = Birth::from(&group.create("model"));
+    let list = [(model, Restriction::inheriting(vec![Inherited::new("risk", "/loans@1")]))];
+    assert!(inherited_late(&group.records, VOLUME, &list).unwrap().is_empty());
+
+    take(&mut group, VOLUME, "shown");
+    assert!(inherited_late(&group.records, VOLUME, &list).unwrap().contains("risk"));
 }
 
 #[test]

@@ -1,12 +1,14 @@
 //! Erasures and revocations hold in older backups, and at mirrors.
 
-use weft_tests::{Cluster, wait_for};
+use weft_tests::{Cluster, Shell, wait_for};
 
 use super::with_repository;
 use crate::mirrors::trust_by;
 
 const PUBLISH: &str = "weft volume create v
     for n in 1 2; do echo $n >rows; weft dataset publish rows /v/loans; done";
+const POLICY: &str = "weft policy create risk --read r:admin --write r:admin";
+const DERIVE: &str = "weft policy attach risk /v/loans; weft model publish rows /v/knn --input /v/loans@2";
 
 #[test]
 fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
@@ -34,18 +36,37 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
 }
 
 #[test]
-fn an_erasure_reaches_the_snapshots_of_a_mirror() {
+fn erasures_and_inheritance_pass_through_a_mirror_to_its_subscriber() {
     let hub = Cluster::start_secure(1);
+    let relay = hub.start_beside();
     let edge = hub.start_beside();
-    trust_by(&edge, &hub, "hub", &[]);
-    trust_by(&hub, &edge, "edge", &[]);
-    hub.shell().run(&format!("{PUBLISH}; weft snapshot create v@night"));
+    trust_by(&relay, &hub, "hub", &[]);
+    trust_by(&hub, &relay, "relay", &[]);
+    hub.shell().run(&format!("{PUBLISH}; {POLICY}; {DERIVE}; weft snapshot create v@night"));
 
-    let there = edge.shell();
+    let between = relay.shell();
     let read = "weft cat /v/.snapshot/night/loans/1/rows";
-    there.run(&format!("weft mirror create --from hub:v --to v --snapshots --continuous --wait; {read}"));
+    between.run(&format!("{POLICY}; weft mirror create --from hub:v --to v --snapshots --continuous --wait; {read}"));
 
-    hub.shell().run("weft dataset erase /v/loans@1 --reason request");
-    wait_for("the erasure", || !there.command(read).output().unwrap().status.success());
-    there.fails(read, "erased");
+    let there = edge.shell().with("TOKEN", between.run("weft site token --read v --name edge"));
+    there.run(
+        "weft site enrol $TOKEN --as relay --policies --continuous --wait; weft user add ann --uids '*' --out ann
+        weft --credential ann cat /sites/relay/v/knn/1/rows >rows
+        weft report publish rows /report --input /sites/relay/v/knn@1",
+    );
+
+    let is_warned = |shell: &Shell| shell.run("weft cluster status --json || true").contains("derived_data_open");
+    let fails = |shell: &Shell, script: &str| !shell.command(script).output().unwrap().status.success();
+    between.run("weft policy set risk --strict");
+    assert!(!is_warned(&between));
+
+    hub.shell().run("weft policy set risk --strict; weft dataset erase /v/loans@1 --reason request");
+    wait_for("the erasure", || fails(&between, read) && fails(&there, "weft ls /sites/relay/v/loans/1"));
+    between.fails(read, "erased");
+    there.fails("weft --credential ann cat /sites/relay/v/knn/1/rows", "denied");
+
+    wait_for("the warnings", || is_warned(&between) && is_warned(&there));
+    there.run("weft policy set risk --strict");
+    there.fails("weft --credential ann cat /report/1/rows", "denied");
+    assert!(!is_warned(&there));
 }
