@@ -1,4 +1,4 @@
-//! Applies the erasures and revocations of later backups to the one that is being read.
+//! Applies the erasures, revocations and inheritance of later backups to the one that is being read.
 //!
 //! The later backups are those of the same cluster and of its successors. A restore forks the history, so the newest of
 //! each branch counts; for a space that was purged, the newest that still has it. One that cannot be read is reported,
@@ -14,8 +14,9 @@ use weft_core::ids::{SiteId, SpaceId};
 use weft_core::image::Part;
 use weft_core::image::amend::{self, LaterState, Withdrawn};
 use weft_core::level::FeatureLevel;
-use weft_core::mirror::restrictions::erased;
+use weft_core::mirror::restrictions;
 use weft_core::namespace::inode::ExtentBody;
+use weft_core::namespace::restrictions::Restriction;
 use weft_core::view::Changes;
 
 use crate::error::{Error, Result, damage};
@@ -44,7 +45,7 @@ pub struct Amended {
 pub(crate) struct Wanted<'a> {
     pub(crate) id: &'a str,
     pub(crate) manifest: &'a Manifest,
-    /// If not, only erasures are applied.
+    /// If not, only restrictions and erasures are applied.
     pub(crate) has_revocations: bool,
 }
 
@@ -166,8 +167,11 @@ impl Amender {
         };
         self.opened = Some((later.id.clone(), image));
 
-        // Accounts are the newest kind of record that is copied into the cluster state.
-        let copied = later.level.min(FeatureLevel::SIGN_IN);
+        // Apart from strict policies, accounts are the newest kind of record that is copied into the cluster state.
+        let copied = match self.amended.withdrawn.strict.is_empty() {
+            true => later.level.min(FeatureLevel::SIGN_IN),
+            false => FeatureLevel::REFERENCES,
+        };
         for space in self.image.amendments.keys() {
             let needed = if *space == Part::Cluster.space() { copied } else { FeatureLevel::REFERENCES };
             self.amended.level = self.amended.level.max(needed);
@@ -176,16 +180,15 @@ impl Amender {
     }
 
     fn apply_space(&mut self, later: &Image, space: SpaceId) -> Result<()> {
-        let dirs = later.ask(space, |view| erased(view, space))?;
-        self.image.amend(space, |out| amend::erase(out, space, &dirs))
+        let list = later.ask(space, |view| restrictions::all(view, space))?;
+        self.image.amend(space, |out| amend::restrict(out, space, &list))
     }
 
     fn apply_cluster(&mut self, image: &Image, later: &Later) -> Result<()> {
         let space = Part::Cluster.space();
         let state = image.ask(space, LaterState::read)?;
         if self.has_revocations {
-            let is_same_site = later.branch.0 == self.backup.cluster.site;
-            self.image.amend(space, |out| state.revoke(out, is_same_site, &mut self.amended.withdrawn))?;
+            self.image.amend(space, |out| state.revoke(out, &mut self.amended.withdrawn))?;
         }
 
         let mut result = Ok(());
@@ -211,7 +214,8 @@ impl Amender {
             false => damage(self.has_digest(&path, &erasure.digest))?.unwrap_or(true),
         };
         if is_same {
-            self.image.amend(dir.space, |out| amend::erase(out, dir.space, &[dir.birth()]))?;
+            self.image
+                .amend(dir.space, |out| amend::restrict(out, dir.space, &[(dir.birth(), Restriction::erased())]))?;
         }
         Ok(())
     }

@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use weft_backup::{Amended, Backup, Error, Key, Repository, Retention, Store, Transfer};
+use weft_dataops::governance::strict;
 
 use crate::args::{BackupCommand, ConnectArgs, KeepArgs, PaceArgs, RepositoryArgs};
-use crate::connect::{close, connect};
+use crate::connect::{close, connect, connect_fs};
 use crate::failure::{Doing, Failure};
 use crate::path::{ClusterPath, escape_path};
 use crate::progress::Progress;
@@ -22,7 +23,7 @@ const REPAIR_HINT: &str = "put back a copy of it. Or delete it and run `weft bac
 
 const AFTER_AMENDMENT: &str = "\
 other access keys work as before; each user needs a new credential: weft user renew NAME --out FILE, or weft login
-groups, roles and policies are those of the restored backup, and mirrors are paused
+groups, roles, and the rules and paths of policies are those of the restored backup, and mirrors are paused
 repeat the erasures and revocations that came after the newest backup";
 
 /// Runs a `weft backup` subcommand.
@@ -287,6 +288,7 @@ async fn restore(
         text += &format!("\napplied the erasures and revocations of the later backup {}", by.join(", "));
         text.extend(withdrawn.versions.iter().map(|version| format!("\n  erased: {}", version.escape_debug())));
         text.extend(withdrawn.users.iter().map(|user| format!("\n  revoked: user {user}")));
+        text.extend(withdrawn.strict.iter().map(|policy| format!("\n  made strict: policy {policy}")));
         text += &format!("\n  revoked access keys: {}; revoked grants: {}", withdrawn.keys, withdrawn.grants);
     }
     if backup.cluster.has_users {
@@ -301,29 +303,38 @@ async fn restore(
         "revoked_users": withdrawn.users,
         "revoked_keys": withdrawn.keys,
         "revoked_grants": withdrawn.grants,
+        "made_strict": withdrawn.strict,
     });
     output::done(json, value, text)?;
-    close(&client).await
+    close(&client).await?;
+    Box::pin(cover(to, &withdrawn.strict)).await
+}
+
+/// Restricts the restored results that no later backup has.
+async fn cover(to: &ConnectArgs, policies: &[String]) -> Result<(), Failure> {
+    if policies.is_empty() {
+        return Ok(());
+    }
+
+    let fs = connect_fs(to).await?;
+    let mut result = Ok(());
+    for policy in policies {
+        let coverage = strict::cover(&fs, policy).await;
+        for warning in coverage.iter().flat_map(|coverage| &coverage.warnings) {
+            output::warning(&Failure::new(warning.escape_debug().to_string()));
+        }
+
+        let checked = coverage.and_then(|coverage| coverage.check()).doing("cover the derived data");
+        let hint = format!("the backup is restored; run `weft policy set {policy} --strict`");
+        result = result.and(checked.map_err(|failure| failure.hint(hint)));
+    }
+    result.and(close(fs.client()).await)
 }
 
 fn warn_of_unapplied(amended: &Amended) {
     for id in &amended.skipped {
         output::warning(&Failure::new(format!(
             "the later backup {id} cannot be read, so its erasures and revocations may be missing: repeat them"
-        )));
-    }
-
-    let unproven = amended.withdrawn.unproven_keys.len();
-    if unproven > 0 {
-        output::warning(&Failure::new(format!(
-            "a backup from after another restore or a failover lacks {unproven} of the restored access keys. They may \
-             have been revoked, and work again: check `weft key list`"
-        )));
-    }
-    for policy in &amended.withdrawn.later_strict {
-        output::warning(&Failure::new(format!(
-            "policy {policy} became strict after this backup, so derived data is open again: run `weft policy set \
-             {policy} --strict`"
         )));
     }
 }

@@ -1,8 +1,8 @@
-//! Amends an image with the erasures and revocations of a later one.
+//! Amends an image with the erasures, revocations and inheritance of a later one.
 //!
 //! Each function fails if a record cannot be read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -12,13 +12,14 @@ use crate::access::guard::split;
 use crate::governance::erasures::Erasure;
 use crate::governance::hints::Birth;
 use crate::governance::requests::{AccessRequest, RequestState};
-use crate::governance::{Counters, strict};
+use crate::governance::{strict, uncovered};
 use crate::ids::{PrincipalId, SpaceId, TenantId};
+use crate::namespace::labels::Guard;
 use crate::namespace::records;
 use crate::namespace::restrictions::{self, Restriction};
 use crate::site::accounts::{self, Account};
 use crate::site::trust::{self, User};
-use crate::site::{access_keys, key_terms, numbers};
+use crate::site::{access_keys, key_terms};
 use crate::view::{Overlay, View, ViewError};
 use crate::{codec, governance, keys};
 
@@ -34,10 +35,8 @@ pub struct Withdrawn {
     pub keys: u64,
     /// The number of revoked grants.
     pub grants: u64,
-    /// The access keys that stay, although another branch of the history lacks them.
-    pub unproven_keys: BTreeSet<u64>,
-    /// The policies that became strict later. They stay as they were.
-    pub later_strict: BTreeSet<String>,
+    /// The policies that have become strict.
+    pub strict: Vec<String>,
 }
 
 /// The records of a later cluster state that amend an earlier one.
@@ -47,8 +46,7 @@ impl LaterState {
     /// Copies them from the cluster state of an image.
     pub fn read(view: &dyn View) -> Result<LaterState, ViewError> {
         let samples = [
-            keys::site_number_skip(),
-            keys::site_counters(),
+            keys::site_rules(),
             keys::site_strict_policies(),
             keys::site_user(FIRST_ADMIN),
             keys::site_access_key(0),
@@ -79,48 +77,50 @@ impl LaterState {
         Ok(added)
     }
 
-    /// Repeats its revocations in an earlier cluster state.
-    pub fn revoke(
-        &self,
-        out: &mut Overlay<'_>,
-        is_same_site: bool,
-        withdrawn: &mut Withdrawn,
-    ) -> Result<(), ViewError> {
-        // A missing record proves its removal only in a state that descends from the earlier one without a loss.
-        let is_descendant = is_same_site
-            && numbers::latest(&self.0)?.map(|skip| skip.count) == numbers::latest(out)?.map(|skip| skip.count)
-            && Counters::read(&self.0)?.changes >= Counters::read(out)?.changes;
-
+    /// Repeats its revocations in an earlier cluster state, and makes its strict policies strict there.
+    ///
+    /// A revoked key leaves no record, and an ended grant is forgotten in time. So one that is missing counts as revoked,
+    /// although a failover or a restore may have lost it.
+    pub fn revoke(&self, out: &mut Overlay<'_>, withdrawn: &mut Withdrawn) -> Result<(), ViewError> {
         self.revoke_users(out, withdrawn)?;
         self.update_accounts(out)?;
-        self.revoke_keys(out, is_descendant, withdrawn)?;
-        self.revoke_grants(out, is_descendant, withdrawn)?;
+        self.revoke_keys(out, withdrawn)?;
+        self.revoke_grants(out, withdrawn)?;
+        self.make_strict(out, withdrawn)
+    }
 
-        let known = strict::names(out)?;
-        withdrawn.later_strict.extend(strict::names(&self.0)?.into_iter().filter(|name| !known.contains(name)));
+    /// Each needs a search: the later state knows nothing of the results that were deleted before it became strict.
+    fn make_strict(&self, out: &mut Overlay<'_>, withdrawn: &mut Withdrawn) -> Result<(), ViewError> {
+        let later = governance::rules(&self.0)?;
+        let mut rules = governance::rules(out)?;
+        let mut names = strict::names(out)?;
+
+        for name in strict::names(&self.0)? {
+            let Err(place) = names.binary_search(&name) else { continue };
+            if let Err(at) = rules.policies.binary_search_by(|policy| policy.name.cmp(&name)) {
+                // The policy of a later tenant stays unknown, and so denies.
+                let Some(policy) = later.policy(&name) else { continue };
+                if policy.tenant.0 != 0 && rules.tenant(policy.tenant).is_none() {
+                    continue;
+                }
+                rules.policies.insert(at, policy.clone());
+                out.put(keys::site_rules(), codec::encode(&rules));
+            }
+
+            names.insert(place, name.clone());
+            out.put(keys::site_strict_policies(), codec::encode(&names));
+            uncovered::mark(out, &name)?;
+            withdrawn.strict.push(name);
+        }
         Ok(())
     }
 
-    /// A revoked key leaves no record. A session ends in any case, since its user can sign in again.
-    fn revoke_keys(
-        &self,
-        out: &mut Overlay<'_>,
-        is_descendant: bool,
-        withdrawn: &mut Withdrawn,
-    ) -> Result<(), ViewError> {
+    fn revoke_keys(&self, out: &mut Overlay<'_>, withdrawn: &mut Withdrawn) -> Result<(), ViewError> {
         for key in access_keys::all(out)? {
-            if access_keys::key(&self.0, key.id)?.is_some() {
-                continue;
-            }
-
-            let is_session = key_terms::of(out, key.id)?.is_session;
-            if is_descendant || is_session {
-                withdrawn.keys += u64::from(!is_session);
-                withdrawn.unproven_keys.remove(&key.id);
+            if access_keys::key(&self.0, key.id)?.is_none() {
+                withdrawn.keys += u64::from(!key_terms::of(out, key.id)?.is_session);
                 out.remove(keys::site_access_key(key.id));
                 out.remove(keys::site_key_terms(key.id));
-            } else {
-                withdrawn.unproven_keys.insert(key.id);
             }
         }
         Ok(())
@@ -164,20 +164,15 @@ impl LaterState {
         Ok(())
     }
 
-    fn revoke_grants(
-        &self,
-        out: &mut Overlay<'_>,
-        is_descendant: bool,
-        withdrawn: &mut Withdrawn,
-    ) -> Result<(), ViewError> {
+    fn revoke_grants(&self, out: &mut Overlay<'_>, withdrawn: &mut Withdrawn) -> Result<(), ViewError> {
         let mut rules = governance::rules(out)?;
         let count = rules.grants.len();
 
         for grant in std::mem::take(&mut rules.grants) {
             let key = keys::site_request(grant.request);
-            // A request is forgotten only once its grant has ended.
             let later = records::get::<AccessRequest>(&self.0, &key)?;
-            if later.as_ref().map_or(!is_descendant, |later| later.state != RequestState::Revoked) {
+            if later.as_ref().is_some_and(|later| !matches!(later.state, RequestState::Revoked | RequestState::Denied))
+            {
                 rules.grants.push(grant);
                 continue;
             }
@@ -196,13 +191,18 @@ impl LaterState {
     }
 }
 
-/// Erases directories in the records of a space.
-pub fn erase(out: &mut Overlay<'_>, space: SpaceId, dirs: &[Birth]) -> Result<(), ViewError> {
-    for dir in dirs {
-        if !Restriction::of(out, space, *dir)?.is_erased {
-            let stored = split(restrictions::store(out, space, &[(*dir, Restriction::erased())]))?;
-            stored.map_err(|refusal| ViewError(refusal.to_string()))?;
+/// Merges restrictions into the records of a space, and guards it if they have policies.
+pub fn restrict(out: &mut Overlay<'_>, space: SpaceId, list: &[(Birth, Restriction)]) -> Result<(), ViewError> {
+    for (dir, new) in list {
+        if !Restriction::of(out, space, *dir)?.merge(new) {
+            continue;
         }
+
+        if !new.inherited.is_empty() && !Guard::exists(out, space)? {
+            out.put(keys::guard(space), codec::encode(&Guard::default()));
+        }
+        let stored = split(restrictions::store(out, space, &[(*dir, new.clone())]))?;
+        stored.map_err(|refusal| ViewError(refusal.to_string()))?;
     }
     Ok(())
 }
@@ -214,26 +214,35 @@ fn is_revoked(view: &dyn View, id: PrincipalId) -> Result<bool, ViewError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::governance::{Grant, Rules};
-    use crate::time::Timestamp;
+    use crate::governance::{Grant, Policy, Rules};
+    use crate::namespace::restrictions::Inherited;
 
     #[test]
-    fn a_missing_record_revokes_only_in_an_unbroken_history() {
+    fn a_forgotten_grant_ends_and_a_later_strict_policy_is_added() {
         let grant = Grant { request: 1, user: PrincipalId(2), policy: "p".into(), until: 9 };
         let rules = Rules { grants: vec![grant], ..Rules::default() };
         let earlier = BTreeMap::from([(keys::site_rules(), codec::encode(&rules))]);
-        let revoked = |later: BTreeMap<Bytes, Bytes>, is_same_site: bool| {
-            let mut withdrawn = Withdrawn::default();
-            LaterState::read(&later)
-                .unwrap()
-                .revoke(&mut Overlay::new(&earlier), is_same_site, &mut withdrawn)
-                .unwrap();
-            withdrawn.grants
-        };
 
-        let skip = numbers::NumberSkip::new(Timestamp::default(), 1000);
-        assert_eq!(revoked(BTreeMap::new(), true), 1);
-        assert_eq!(revoked(BTreeMap::new(), false), 0);
-        assert_eq!(revoked(BTreeMap::from([(keys::site_number_skip(), codec::encode(&skip))]), true), 0);
+        let rules = Rules { policies: vec![Policy { name: "risk".into(), ..Policy::default() }], ..Rules::default() };
+        let later = BTreeMap::from([
+            (keys::site_rules(), codec::encode(&rules)),
+            (keys::site_strict_policies(), codec::encode(&vec!["risk".to_string()])),
+        ]);
+
+        let mut out = Overlay::new(&earlier);
+        LaterState::read(&later).unwrap().revoke(&mut out, &mut Withdrawn::default()).unwrap();
+        assert_eq!(governance::rules(&out).unwrap(), rules);
+        assert_eq!(uncovered::list(&out).unwrap(), [("risk".to_string(), 1)]);
+    }
+
+    #[test]
+    fn an_inherited_policy_guards_the_space() {
+        let earlier: BTreeMap<Bytes, Bytes> = BTreeMap::new();
+        let mut out = Overlay::new(&earlier);
+        let restriction = Restriction::inheriting(vec![Inherited::new("risk", "/loans@1")]);
+        restrict(&mut out, SpaceId(1), &[(Birth::default(), restriction.clone())]).unwrap();
+
+        assert!(Guard::exists(&out, SpaceId(1)).unwrap());
+        assert_eq!(Restriction::of(&out, SpaceId(1), Birth::default()).unwrap(), restriction);
     }
 }

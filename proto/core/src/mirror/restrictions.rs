@@ -4,6 +4,7 @@
 //! counts only at a source that has the same chain. Any other starts over, which is safe because restrictions only merge.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -71,22 +72,18 @@ pub fn changes(
     Ok((list, RestrictionCursor { position, head, hash: hash_at(view, space, head)? }))
 }
 
-/// All erased directories of a space.
-pub fn erased(view: &dyn View, space: SpaceId) -> Result<Vec<Birth>, ViewError> {
-    if !RestrictionSummary::of(view, space)?.has_erasures {
-        return Ok(Vec::new());
-    }
+/// All restrictions of a space.
+pub fn all(view: &dyn View, space: SpaceId) -> Result<Vec<(Birth, Restriction)>, ViewError> {
+    // The table of changes is in another order, which would read a backup's pages at random.
+    let mut dirs: Vec<Birth> = Vec::new();
+    let range = keys::restriction_change(space, 0)..keys::restriction_change(space, u64::MAX);
+    records::scan(view, range, |key, value| {
+        dirs.push(codec::decode(value).map_err(|err| records::damaged(key, &err))?);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    dirs.sort_unstable();
 
-    let mut dirs = Vec::new();
-    let mut position = 0;
-    loop {
-        let (found, last) = page(view, space, position)?;
-        if last <= position {
-            return Ok(dirs);
-        }
-        dirs.extend(found.into_iter().filter(|(_, each)| each.is_erased).map(|(dir, _)| dir));
-        position = last;
-    }
+    dirs.into_iter().map(|dir| Restriction::of(view, space, dir).map(|restriction| (dir, restriction))).collect()
 }
 
 /// The policies that these restrictions bring to directories which a mirror has published already.

@@ -3,7 +3,7 @@
 use weft_core::entry::Command;
 use weft_core::governance::hints::Birth;
 use weft_core::ids::{Epoch, Ino};
-use weft_core::mirror::restrictions::{RestrictionCursor, changes, check_unrestricted, erased, inherited_late};
+use weft_core::mirror::restrictions::{RestrictionCursor, all, changes, check_unrestricted, inherited_late};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::restrictions::{Inherited, Restriction};
 use weft_core::namespace::step::Step;
@@ -84,9 +84,9 @@ fn a_policy_is_late_only_for_published_data() {
 fn restrictions_are_purged_with_their_space() {
     let mut group = Group::new();
     restrict(&mut group, 10, Restriction::erased());
-    assert_eq!(erased(&group.records, SPACE).unwrap(), [dir(10)]);
+    assert_eq!(all(&group.records, SPACE).unwrap(), [(dir(10), Restriction::erased())]);
 
     while group.own(Command::Step(Step::DropVolume { volume: VOLUME })).reply == Ok(Outcome::Stepped { more: true }) {}
-    assert!(erased(&group.records, SPACE).unwrap().is_empty());
+    assert!(all(&group.records, SPACE).unwrap().is_empty());
     assert_eq!(Restriction::of(&group.records, SPACE, dir(10)).unwrap(), Restriction::default());
 }

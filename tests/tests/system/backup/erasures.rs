@@ -16,13 +16,21 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
     let shell = with_repository(cluster.shell(), cluster.directory());
     let back_up = || shell.json("weft backup create $REPO --json")["id"].as_str().unwrap().to_string();
     shell.run(&format!("{PUBLISH}; weft user add ann --uids '*' --out ann; weft user add bob --uids '*' --out bob; weft backup init $REPO"));
+    shell.run(&format!("{POLICY}; {DERIVE}; weft volume create w; weft model publish rows /w/knn --input /v/loans@2"));
+    shell.run("weft --credential ann access request /v/loans --reason review; weft access approve 1");
+    let key = || shell.json("weft key create --json")["access_key"].as_str().unwrap().to_string();
+    let revoked = key();
+    let kept = key();
+
     let older = back_up();
-    shell.run("weft dataset erase /v/loans@1 --reason request; weft user revoke bob");
+    shell.run("weft dataset erase /v/loans@1 --reason request; weft user revoke bob; weft access revoke 1");
+    shell.run(&format!("weft key revoke {revoked}; weft policy set risk --strict"));
     back_up();
 
     shell.fails(&format!("weft backup get $REPO {older} /v/loans/1/rows out"), "erased");
     shell.run(&format!("weft backup get $REPO {older} /v out; test ! -e out/v/loans/1; test -e out/v/loans/2/rows"));
-    shell.run(&format!("truncate -s -1 $REPO/backups/{}", back_up()));
+    let damaged = format!("$REPO/backups/{}", back_up());
+    shell.run(&format!("cp {damaged} whole; truncate -s -1 {damaged}"));
 
     let copy = cluster.start_beside();
     let there = with_repository(copy.shell(), cluster.directory());
@@ -33,6 +41,19 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
     there.fails("weft cat /v/loans/1/rows", "erased");
     there.fails("weft user renew bob --out bob.renewed", "no such user");
     there.run("weft cat /v/loans/2/rows; weft user renew ann --out ann.renewed; weft fsck");
+    for path in ["/v/loans/2", "/v/knn/1", "/w/knn/1"] {
+        there.fails(&format!("weft --credential ann.renewed cat {path}/rows"), "denied");
+    }
+    assert_eq!(there.json("weft policy show risk --json")["strict"], true);
+    let keys = there.run("weft key list");
+    assert!(keys.contains(&kept) && !keys.contains(&revoked), "{keys}");
+
+    // The successor's revocations count too.
+    shell.run(&format!("cp whole {damaged}"));
+    there.run(&format!("weft key revoke {kept}; weft backup create $REPO"));
+    let third = cluster.start_beside();
+    let last = with_repository(third.shell(), cluster.directory());
+    assert_eq!(last.json(&format!("weft backup restore $REPO {older} --json"))["later"]["revoked_keys"], 2);
 }
 
 #[test]
