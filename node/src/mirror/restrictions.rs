@@ -75,7 +75,7 @@ impl Mirrors {
         let after = self.fleet.checked_restrictions.lock().get(&(volume, epoch)).copied().unwrap_or(0);
         let position = match group.read_local(|view| check_inherited_after(view, volume, epoch, after))? {
             // This replica serves nothing of a snapshot that it lacks.
-            Err(Refusal::NoSnapshot { .. }) => return Ok(()),
+            Err(Refusal::NoSnapshot { .. } | Refusal::NoVolume { .. }) => return Ok(()),
             position => position?,
         };
 

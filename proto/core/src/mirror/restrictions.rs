@@ -158,7 +158,7 @@ pub fn check_inherited_after(
     epoch: Epoch,
     position: u64,
 ) -> Result<Result<u64, Refusal>, ViewError> {
-    split(check(view, volume, epoch, epoch, position))
+    split(snapshot::of_epoch(view, volume, epoch).and_then(|_| check(view, volume, epoch, epoch, position)))
 }
 
 fn check(view: &dyn View, volume: VolumeId, from: Epoch, to: Epoch, mut position: u64) -> Result<u64, Fail> {

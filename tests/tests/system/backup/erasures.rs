@@ -78,15 +78,17 @@ fn erasures_and_inheritance_pass_through_a_mirror_to_its_subscriber() {
 
     let is_warned = |shell: &Shell| shell.run("weft cluster status --json || true").contains("derived_data_open");
     let fails = |shell: &Shell, script: &str| !shell.command(script).output().unwrap().status.success();
+    let read_model = "weft --credential ann cat /sites/relay/v/knn/1/rows";
+    hub.shell().run("weft policy set risk --strict");
+    wait_for("the inherited policy", || fails(&there, read_model));
+    there.fails(read_model, "denied");
+
     between.run("weft policy set risk --strict");
-    assert!(!is_warned(&between));
-
-    hub.shell().run("weft policy set risk --strict; weft dataset erase /v/loans@1 --reason request");
-    wait_for("the erasure", || fails(&between, read) && fails(&there, "weft ls /sites/relay/v/loans/1"));
+    hub.shell().run("weft dataset erase /v/loans@1 --reason request");
+    wait_for("the erasure", || fails(&between, read) && fails(&there, "weft cat /sites/relay/v/loans/1/rows"));
     between.fails(read, "erased");
-    there.fails("weft --credential ann cat /sites/relay/v/knn/1/rows", "denied");
 
-    wait_for("the warnings", || is_warned(&between) && is_warned(&there));
+    wait_for("the warning", || is_warned(&there));
     there.run("weft policy set risk --strict");
     there.fails("weft --credential ann cat /report/1/rows", "denied");
     assert!(!is_warned(&there));
