@@ -170,28 +170,35 @@ pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
     dir.volume.set_policy(dir.found.ino, name, true).await.at(&path)?;
     let of_models = cover_models(fs, name, &path, models).await;
     let covered = super::strict::after_attaching(fs, name).await?;
-    Ok([warnings, of_models, covered].concat())
+    Ok([warnings, of_models?, covered].concat())
 }
 
-/// Extends the policy of a run to the logged models that it had `before`, or has now. Returns warnings.
-async fn cover_models(fs: &Fs, name: &str, run: &str, before: Result<BTreeSet<String>>) -> Vec<String> {
-    let mut models = match before {
-        Ok(models) => models,
-        Err(error) => return vec![format!("the logged models of {run} are unknown, and are not covered: {error}")],
-    };
-    models.extend(logged_models_at(fs, run).await.unwrap_or_default());
-
+/// Extends the policy of a run to the logged models that it had `before`, or has now. Returns warnings, and fails
+/// if attaching again may help.
+async fn cover_models(fs: &Fs, name: &str, run: &str, before: Result<BTreeSet<String>>) -> Result<Vec<String>> {
+    let mut models = BTreeSet::new();
     let mut warnings = Vec::new();
+    for found in [before, logged_models_at(fs, run).await] {
+        match found {
+            Ok(found) => models.extend(found),
+            Err(error) if error.is_transient() => return Err(error),
+            Err(error) => warnings = vec![format!("some logged models of {run} may not be covered: {error}")],
+        }
+    }
+
     for model in models {
         let present = super::inheritance::governing(fs, &model).await;
         if present.is_ok_and(|present| present.attached.iter().any(|each| each == name)) {
             continue;
         }
         if let Err(error) = cover(fs, &model, vec![Inherited::new(name, run)]).await {
+            if error.is_transient() {
+                return Err(error);
+            }
             warnings.push(format!("the logged model {model} is not covered ({error}): attach the policy there too"));
         }
     }
-    warnings
+    Ok(warnings)
 }
 
 /// Detaches a policy from a path, and from the directory that is there. The volume stays guarded.

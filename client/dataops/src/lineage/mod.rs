@@ -114,7 +114,10 @@ pub async fn trace(fs: &Fs, reference: &Reference, downstream: bool) -> Result<L
 }
 
 async fn explain_denial(fs: &Fs, reference: &Reference, error: Error) -> Error {
-    let all = origins::of(fs, &origins::directory(reference)).await.unwrap_or_default();
+    let all = match origins::of(fs, &origins::directory(reference)).await {
+        Ok(all) => all,
+        Err(cause) => return Error::Denied(format!("{error}; its inherited policies are unknown: {cause}")),
+    };
     let causes: Vec<String> = all.iter().filter(|each| !each.lifted).map(Origin::to_string).collect();
     if causes.is_empty() {
         return error;

@@ -289,7 +289,8 @@ async fn is_protected(models: &Releases, path: &str) -> Result<bool> {
     Ok(optional(models.protections(path).await)?.is_some_and(|all| all.contains_key(CHAMPION)))
 }
 
-/// Returns the champion's version, if that is known.
+/// Returns the champion's version, if that is known. Otherwise the route has none until a poll resolves it: retrying
+/// here would keep the unapproved version in service.
 async fn until_protected(models: &Releases, path: &str) -> Option<Id> {
     while !matches!(is_protected(models, path).await, Ok(true)) {
         tokio::time::sleep(POLL_INTERVAL).await;

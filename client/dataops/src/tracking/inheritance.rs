@@ -116,7 +116,6 @@ pub(crate) fn logged_models_at<'a>(fs: &'a Fs, path: &'a str) -> BoxFuture<'a, R
         if name != RUNS {
             return Ok(found);
         }
-        let Some(models) = optional(Dir::open(fs, &join(experiment, MODELS)).await)? else { return Ok(found) };
 
         // The run knows those in other experiments, and those that this user may not read.
         let mut is_run_read = false;
@@ -129,6 +128,7 @@ pub(crate) fn logged_models_at<'a>(fs: &'a Fs, path: &'a str) -> BoxFuture<'a, R
             }
         }
 
+        let Some(models) = optional(Dir::open(fs, &join(experiment, MODELS)).await)? else { return Ok(found) };
         for (name, attr) in models.subdirectories().await? {
             if name.parse::<ModelId>().is_err() {
                 continue;
