@@ -229,6 +229,16 @@ def test_a_governed_run_is_not_copied_into_an_open_version(ada, client, experime
         ada.use().get_model_version(name, "1")
 
 
+def test_a_policy_that_is_not_strict_ends_at_the_logged_models(ada, ours, client, experiment, run):
+    hidden = client.create_run(experiment).info.run_id
+    weft("policy", "create", policy := unique(), "--read", "u:admin", "--write", "u:admin")
+    weft("policy", "attach", policy, f"/experiments/{experiment}/runs/{hidden}")
+    made = ours.POST("logged-models", experiment_id=experiment, name="m", source_run_id=hidden)
+    ours.POST("runs/log-inputs", run_id=run, models=[{"model_id": made["model"]["info"]["model_id"]}])
+
+    assert "--strict" in ada.use().get_run(run).data.tags["weft.warning"]
+
+
 def test_a_late_input_closes_a_run_and_its_versions(ada, client, name, run, source):
     weft("mkdir", data := f"/{unique()}")
     weft("policy", "create", policy := unique(), "--read", "u:admin", "--write", "u:admin", "--strict")

@@ -8,11 +8,19 @@ use weft_client::{Ino, Volume};
 
 use crate::error::{At, Error, Result};
 
+/// Begins the stored input of a policy that a logged model has only because it is attached to its run.
+const OF_RUN: &str = "its run at ";
+
 /// The policies of the object at a path, which may be in a snapshot.
 pub async fn governing(fs: &Fs, path: &str) -> Result<Governing> {
     let resolved = fs.locate(path).await?;
     let found = resolved.volume.governing(fs.cred(), &[resolved.found.ino]).await.at(path)?.pop().flatten();
     found.ok_or_else(|| Error::NotFound(format!("{path} does not exist")))
+}
+
+/// A run's policy for its logged model. Like an attached one, it passes on from there only while it is strict.
+pub(crate) fn of_run(policy: &str, run: &str) -> Inherited {
+    Inherited::new(policy, &format!("{OF_RUN}{run}"))
 }
 
 /// The policies of some inputs, each with the first input that has it.
@@ -25,16 +33,21 @@ pub struct InputPolicies {
 impl InputPolicies {
     /// Adds the file or directory at `path`, which people know as `input`.
     pub async fn add_path(&mut self, fs: &Fs, path: &str, input: &str) -> Result<()> {
-        self.add(&governing(fs, path).await?, input);
-        Ok(())
+        self.add(fs, &governing(fs, path).await?, input).await
     }
 
     /// Adds an input whose policies are known.
-    pub fn add(&mut self, governing: &Governing, input: &str) {
+    pub async fn add(&mut self, fs: &Fs, governing: &Governing, input: &str) -> Result<()> {
         for policy in governing.attached.iter().chain(&governing.strict) {
-            let list = if governing.strict.contains(policy) { &mut self.strict } else { &mut self.other };
+            let mut passes_on = governing.strict.contains(policy);
+            if passes_on && is_only_of_run(governing, policy) {
+                passes_on = Box::pin(fs.client().strict_policies()).await?.contains(policy);
+            }
+
+            let list = if passes_on { &mut self.strict } else { &mut self.other };
             list.entry(policy.clone()).or_insert_with(|| input.into());
         }
+        Ok(())
     }
 
     /// Passes on those that are not strict as well, unless they are `present` at the target.
@@ -68,4 +81,9 @@ impl InputPolicies {
             "{input} is under policy {policy}, and {target} is not: after `weft policy set {policy} --strict` it would be"
         ))
     }
+}
+
+fn is_only_of_run(governing: &Governing, policy: &str) -> bool {
+    let mut entries = governing.inherited.iter().filter(|each| each.policy == policy).peekable();
+    entries.peek().is_some() && entries.all(|each| each.input.starts_with(OF_RUN))
 }

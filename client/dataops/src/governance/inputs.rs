@@ -41,7 +41,8 @@ impl Origins {
 
             let Resolved { volume, found } = fs.locate(path).await?;
             let governing = volume.governing(fs.cred(), &[found.ino]).await.at(path)?.pop().flatten();
-            self.policies.add(&governing.ok_or_else(|| Error::NotFound(format!("{path} was removed")))?, input);
+            let governing = governing.ok_or_else(|| Error::NotFound(format!("{path} was removed")))?;
+            self.policies.add(fs, &governing, input).await?;
             self.batches.push(Batch { volume, inos: vec![found.ino], input: input.into() });
             Ok(())
         })
@@ -97,7 +98,7 @@ impl Origins {
                 let mut admitted = Vec::new();
                 for ((path, each), governing) in below.into_iter().zip(answers) {
                     let Some(governing) = governing.filter(|governing| admits(&known, governing)) else { continue };
-                    self.policies.add(&governing, &path);
+                    self.policies.add(fs, &governing, &path).await?;
                     let descends = has_subdirectories(&each) && (is_full || may_lead_to(&attached, &path));
                     // Junctions can form a cycle.
                     if descends && (each.found.ino != Ino::ROOT || entered.insert(each.volume.id())) {
@@ -148,7 +149,9 @@ impl Origins {
 impl Batch {
     async fn add_to(&self, fs: &Fs, policies: &mut InputPolicies) -> Result<()> {
         let all = self.volume.governing(fs.cred(), &self.inos).await.at(&self.input)?;
-        all.iter().flatten().for_each(|governing| policies.add(governing, &self.input));
+        for governing in all.into_iter().flatten() {
+            policies.add(fs, &governing, &self.input).await?;
+        }
         Ok(())
     }
 }

@@ -6,10 +6,9 @@ use futures::TryStreamExt;
 use serde::Serialize;
 use weft_client::fs::{Fs, WalkOptions};
 use weft_client::governance::{Change, Governance, Policy, PolicyUpdate, Right};
-use weft_client::inheritance::Inherited;
 use weft_client::{Ino, Kind, Refusal, VolumeId};
 
-use super::inheritance::InputPolicies;
+use super::inheritance::{InputPolicies, of_run};
 use super::{governance, inspect, inspect_all, now_s};
 use crate::error::{At, Error, Result, optional};
 use crate::locate::{Outage, Route, find_paths};
@@ -191,7 +190,7 @@ async fn cover_models(fs: &Fs, name: &str, run: &str, before: Result<BTreeSet<St
         if present.is_ok_and(|present| present.attached.iter().any(|each| each == name)) {
             continue;
         }
-        if let Err(error) = cover(fs, &model, vec![Inherited::new(name, run)]).await {
+        if let Err(error) = cover(fs, &model, vec![of_run(name, run)]).await {
             if error.is_transient() {
                 return Err(error);
             }

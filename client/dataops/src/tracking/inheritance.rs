@@ -10,14 +10,17 @@ use futures::future::BoxFuture;
 use weft_client::fs::Fs;
 use weft_client::inheritance::Inherited;
 
-use super::experiment::{MODELS, RUNS};
+use super::experiment::{MODELS, RUNS, set_tag};
 use super::{Dataset, LoggedModel, ModelId, Roots, Run, RunId, Tracking, logged_model, runs};
 use crate::RevisionCache;
 use crate::dir::Dir;
 use crate::error::{At, Error, Result, optional, visible};
-use crate::governance::inheritance::governing;
+use crate::governance::inheritance::{governing, of_run};
 use crate::governance::inputs::Origins;
 use crate::path::{self, join, split};
+
+/// MLflow's replies have no place for a warning, so it becomes this tag of the run.
+const WARNING_TAG: &str = "weft.warning";
 
 impl Tracking {
     /// Lets a run inherit from inputs that it is about to record. Returns whether any has a strict policy.
@@ -35,6 +38,9 @@ impl Tracking {
         origins.policies.apply(&self.fs, &run.volume, run.attr.ino).await?;
         if let Some(warning) = origins.warning(&self.fs, &run.path).await? {
             tracing::warn!("{warning}");
+            let id = split(&run.path).1.parse::<RunId>()?;
+            let tag = |run: &mut Run| set_tag(&mut run.tags, WARNING_TAG, Some(&warning));
+            runs::update(run, id, &tag).await?;
         }
         Ok(!origins.policies.inherited().is_empty())
     }
@@ -79,8 +85,16 @@ impl Tracking {
             let path = self.logged_model_path(model);
             let mut origins = Origins::default();
             visible(origins.add_path(&self.fs, &self.run_path(run), &format!("runs:/{run}")).await)?;
+            let strict = origins.policies.clone();
             origins.pass_on_to(&self.fs, &path).await?;
-            cover(&self.fs, &path, origins.policies.inherited()).await
+
+            let mut policies = origins.policies.inherited();
+            for each in &mut policies {
+                if !strict.passes_on(&each.policy) {
+                    *each = of_run(&each.policy, &self.run_path(run));
+                }
+            }
+            cover(&self.fs, &path, policies).await
         })
     }
 
