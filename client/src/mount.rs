@@ -236,6 +236,9 @@ impl File {
 /// A virtual extended attribute of every file in a mount, which holds its [`identity`]. It is never listed.
 pub const IDENTITY_XATTR: &str = "system.weft.identity";
 
+/// Likewise, the name of one strict or inherited policy of the file. It is empty if there is none.
+pub const STRICT_XATTR: &str = "system.weft.strict";
+
 /// The ids of an inode's cluster, its volume and itself, and `live` or `snapshot`, separated by spaces.
 pub fn identity(volume: &Volume, ino: Ino) -> String {
     let site = volume.client().cluster_map().site;

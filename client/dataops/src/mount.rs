@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use rustix::io::Errno;
 use weft_client::fs::Fs;
-use weft_client::mount::{IDENTITY_XATTR, identity};
+use weft_client::mount::{IDENTITY_XATTR, STRICT_XATTR, identity};
 use weft_client::{Dirent, Ino, Volume, VolumeId};
 
 use crate::error::{At, Error, Result, blocking, optional};
@@ -47,12 +48,17 @@ pub(crate) async fn cluster_path(fs: &Fs, local: &Path) -> Result<Option<String>
 }
 
 /// The inodes of those of the files that are on a mount of this cluster. The servers may not know a new one yet, so
-/// the directories above it in its volume are included.
+/// the directories above it in its volume are included. Returns none without TLS, and refuses a file under a strict
+/// policy of another cluster.
 pub(crate) async fn inodes(fs: &Fs, files: Vec<PathBuf>) -> Result<Vec<(Volume, Ino)>> {
     let mut found = Vec::new();
     for (local, identity) in blocking(move || identities(&files)).await? {
         let Some([site, volume, ino]) = numbers(&identity) else { continue };
         if site != u64::from(fs.client().cluster_map().site.0) {
+            blocking(move || check_not_strict(&local)).await?;
+            continue;
+        }
+        if !fs.client().is_authenticated() {
             continue;
         }
 
@@ -63,6 +69,21 @@ pub(crate) async fn inodes(fs: &Fs, files: Vec<PathBuf>) -> Result<Vec<(Volume, 
         }
     }
     Ok(found)
+}
+
+fn check_not_strict(path: &Path) -> Result<()> {
+    let mut value = [0; 1024];
+    match rustix::fs::getxattr(path, STRICT_XATTR, &mut value) {
+        // An older mount lacks the attribute, and no strict policy admits it.
+        Ok(0) | Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(()),
+        Ok(len) => Err(Error::Conflict(format!(
+            "{} is under policy {} of another cluster, which cannot be inherited from a mount: publish in that \
+             cluster, or use a mirror or /sites in this one",
+            path.display(),
+            String::from_utf8_lossy(&value[..len])
+        ))),
+        Err(errno) => Err(Error::Local { path: path.into(), source: errno.into() }),
+    }
 }
 
 fn identities(files: &[PathBuf]) -> Result<BTreeMap<PathBuf, String>> {

@@ -1,7 +1,7 @@
 //! Extended attributes.
 
 use bytes::{Bytes, BytesMut};
-use weft_client::mount::{IDENTITY_XATTR, identity};
+use weft_client::mount::{IDENTITY_XATTR, STRICT_XATTR, identity};
 use weft_client::{SetAttr, XattrMode, XattrName};
 
 use super::{AtimePolicy, FsResult, SYNC_XATTR, State};
@@ -69,6 +69,13 @@ impl State {
         }
         if name == IDENTITY_XATTR {
             return sized(identity(&place.volume, place.ino).into(), size);
+        }
+        if name == STRICT_XATTR {
+            let mut governing = None;
+            if place.volume.client().is_authenticated() {
+                governing = Box::pin(place.volume.governing(&self.cred(process), &[place.ino])).await?.pop().flatten();
+            }
+            return sized(governing.unwrap_or_default().strict.pop().unwrap_or_default().into(), size);
         }
         let value = place.volume.get_xattr(&self.cred(process), place.ino, parse(name.clone())?).await?;
         match self.ids {

@@ -29,6 +29,18 @@ fn versions_inherit_by_any_spelling_and_their_path_still_works_for_a_denied_user
         ada.run(&format!("weft model publish {source} /m"));
         is_denied(&format!("/m/{version}/f"));
     }
+
+    // A mount of a subdirectory, a virtual host, and gateways with other directories.
+    let uris = ["file:///gone/loans/1/f", "https://v.s3.invalid/risk/loans/1/f", "s3://loans/1/f", "models:/m/1"];
+    for (version, uri) in (1..).zip(uris) {
+        ada.run(&format!("weft model publish rows /n --input {uri}"));
+        is_denied(&format!("/n/{version}/f"));
+    }
+    ada.fails(&format!("weft model publish rows /n --input runs:/{:032}", 1), "name its directory");
+    let said = ada.run("weft model publish rows /n --input s3://other/1/f --input file:///gone/f 2>&1");
+    assert!(said.contains("passes on no policy"), "{said}");
+    intern.run("weft cat /n/5/f >/dev/null; weft model publish rows /n --input s3://loans/1/f");
+
     ada.run("weft model annotate /m@1 --tag secret");
     is_denied("/m/.staging/annotations-1.jsonl");
 

@@ -38,6 +38,12 @@ fn only_the_user_who_mounted_passes_a_strict_policy() {
     let shell = admin.clone().with("M", &mount.path);
     shell.run("umask 022; echo a >$M/risk/f; echo a >$M/open/f; weft snapshot create root@s");
 
+    let other = Cluster::start_secure(1);
+    let elsewhere = other.shell().with("M", &mount.path);
+    elsewhere.run("weft model publish $M/open /m");
+    elsewhere.fails("weft model publish $M/risk /m", "policy risk of another cluster");
+    elsewhere.fails("weft model publish $M/open /m --input file://$M/risk/f", "policy risk of another cluster");
+
     // The cluster takes both root and the local user 65534 for nobody.
     for uid in [4242, 65534] {
         let guest = format!("setpriv --reuid {uid} --regid {uid} --clear-groups");

@@ -179,6 +179,13 @@ impl Catalog {
         Ok(found)
     }
 
+    /// The current paths of all entries.
+    pub(crate) async fn paths(&self) -> Result<Vec<String>> {
+        let mut all = self.entries(None).await?;
+        follow(&self.fs, &mut all).await?;
+        Ok(all.into_iter().map(|stored| stored.entry.path).collect())
+    }
+
     pub(crate) async fn find(&self, path: &str) -> Result<Option<Listed>> {
         let current = self.current(self.stored(path).await?).await?;
         Ok(self.listed(current).await?.pop())

@@ -3,6 +3,7 @@
 //! A cluster without TLS has no policies, and is not asked.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
@@ -12,6 +13,7 @@ use weft_client::inheritance::Governing;
 use weft_client::{Flags, Ino, Kind, Resolved, Volume};
 
 use super::inheritance::InputPolicies;
+use super::name_index::NameIndex;
 use super::{governance, now_s, policies, strict};
 use crate::error::{At, Error, Result, optional, visible};
 use crate::path::{canonicalize, split};
@@ -20,6 +22,10 @@ use crate::path::{canonicalize, split};
 #[derive(Clone, Default)]
 pub(crate) struct Origins {
     pub(crate) policies: InputPolicies,
+    /// Loaded for the first input that needs it.
+    pub(crate) names: Option<Arc<NameIndex>>,
+    /// A warning about an input that was not found, and may be in the cluster all the same.
+    pub(crate) doubt: Option<String>,
     batches: Vec<Batch>,
 }
 
@@ -131,10 +137,11 @@ impl Origins {
         Ok(())
     }
 
-    /// See [`InputPolicies::warning`]. `target` need not exist.
+    /// [`InputPolicies::warning`] and [`Origins::doubt`]. `target` need not exist.
     pub(crate) async fn warning(&self, fs: &Fs, target: &str) -> Result<Option<String>> {
         let present = self.present_at(fs, target).await?;
-        Ok(self.policies.warning(target, &present))
+        let all: Vec<String> = self.policies.warning(target, &present).into_iter().chain(self.doubt.clone()).collect();
+        Ok((!all.is_empty()).then(|| all.join("; ")))
     }
 
     /// The policies of `target`, which matter only if an input has one that is not passed on.

@@ -10,6 +10,7 @@ pub mod inheritance;
 pub(crate) mod inputs;
 pub mod junctions;
 pub mod lifts;
+pub(crate) mod name_index;
 pub mod origins;
 pub mod policies;
 pub mod proposals;

@@ -1,6 +1,6 @@
 //! Finds the inodes whose strict policies a new version inherits: those of its inputs, and of its source.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt, stream};
@@ -39,36 +39,32 @@ impl Releases {
 
         let tracking = Tracking::new(fs.clone(), Arc::default(), Arc::new(RevisionCache::new(0)));
         for uri in &provenance.external_inputs {
-            match self.mounted(uri).await? {
-                Some(path) => origins.add_tree(fs, &path, &path).await?,
-                None => tracking.add_location(&mut origins, uri).await?,
+            let Some(local) = local_file(uri) else {
+                tracking.add_location(&mut origins, uri).await?;
+                continue;
+            };
+            match visible(mount::cluster_path(fs, &local).await)? {
+                Some(Some(path)) => origins.add_tree(fs, &path, &path).await?,
+                Some(None) => _ = tracking.add_resolved(&mut origins, uri).await?,
+                // It is on a mount, but has no path in this cluster.
+                None => {
+                    Box::pin(self.add_source(&mut origins, &Source::Local(local), &[String::new()])).await?;
+                    tracking.add_location(&mut origins, uri).await?;
+                }
             }
         }
         Ok(origins)
     }
 
-    /// The path in the cluster of a `file:` URI that leads to a mount.
-    async fn mounted(&self, uri: &str) -> Result<Option<String>> {
-        let Some(local) = uri.strip_prefix("file:") else { return Ok(None) };
-        let local = urlencoding::decode(local).unwrap_or(local.into()).into_owned();
-        if !Path::new(&local).exists() {
-            return Ok(None);
-        }
-        Ok(visible(mount::cluster_path(&self.fs, Path::new(&local)).await)?.flatten())
-    }
-
     /// Adds entries of a source, by their relative paths. Each may be in another volume, snapshot or mount.
     pub(crate) async fn add_source(&self, origins: &mut Origins, root: &Source, paths: &[String]) -> Result<()> {
         let fs = &self.fs;
-        if !fs.client().is_authenticated() {
-            return Ok(());
-        }
-
         let inodes = match root {
             Source::Local(root) => {
                 let whole = |path: &String| if path.is_empty() { root.clone() } else { root.join(path) };
                 mount::inodes(fs, paths.iter().map(whole).collect()).await?
             }
+            Source::Cluster(_) if !fs.client().is_authenticated() => Vec::new(),
             Source::Cluster(root) => {
                 let found = stream::iter(paths).map(|path| async move {
                     let whole = if path.is_empty() { root.clone() } else { join(root, path) };
@@ -80,6 +76,13 @@ impl Releases {
         };
         origins.add_inodes(fs, inodes, root.shown("").trim_start_matches("weft:")).await
     }
+}
+
+/// The file that a `file:` URI names, if this machine has it.
+fn local_file(uri: &str) -> Option<PathBuf> {
+    let local = uri.strip_prefix("file:")?;
+    let local = PathBuf::from(urlencoding::decode(local).unwrap_or(local.into()).into_owned());
+    local.exists().then_some(local)
 }
 
 /// Notes a version in the runs that it names, so that it inherits from the inputs that they log later.

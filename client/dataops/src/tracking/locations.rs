@@ -4,9 +4,11 @@ use futures::future::BoxFuture;
 use weft_client::Flags;
 
 use super::datasets::candidates;
+use super::suffixes::suffixes;
 use super::{Dataset, ModelId, Roots, RunId, Tracking};
 use crate::error::{Error, Result, visible};
 use crate::governance::inputs::Origins;
+use crate::governance::name_index::NameIndex;
 use crate::path::{components, join};
 use crate::release::{Ledger, Ref};
 
@@ -20,7 +22,7 @@ pub(crate) struct Candidate {
 }
 
 /// How far a path leads.
-enum Reached {
+pub(super) enum Reached {
     /// To this object, or to a pattern that selects entries below it.
     Whole(String),
     /// To this directory. The rest is missing, or closed to this user.
@@ -45,30 +47,47 @@ impl Tracking {
     /// Adds nothing for a location outside the cluster.
     pub(crate) fn add_location<'a>(&'a self, origins: &'a mut Origins, location: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            if !self.fs.client().is_authenticated() {
+            let artifact = url_path(location).and_then(|path| path.split_once(ARTIFACTS_ROUTE));
+            let location =
+                artifact.map_or_else(|| location.to_string(), |(_, rest)| format!("mlflow-artifacts:/{rest}"));
+            if self.add_resolved(origins, &location).await? {
                 return Ok(());
+            }
+            Box::pin(self.add_by_suffix(origins, &location)).await
+        })
+    }
+
+    /// Adds what a location names under these roots. Returns whether that settles its policies.
+    pub(crate) fn add_resolved<'a>(
+        &'a self,
+        origins: &'a mut Origins,
+        location: &'a str,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            if !self.fs.client().is_authenticated() {
+                return Ok(true);
             }
             if let Some(("runs" | "models" | "mlflow-artifacts", rest)) = location.split_once(':') {
                 return self.add_artifact(origins, location, rest).await;
             }
-            if let Some((_, rest)) = url_path(location).and_then(|path| path.split_once(ARTIFACTS_ROUTE)) {
-                return self.add_artifact(origins, &format!("mlflow-artifacts:/{rest}"), rest).await;
-            }
 
             for Candidate { path, is_guess } in possible_paths(location, &self.roots) {
                 match self.reach(&path).await? {
-                    Reached::Whole(path) if !path.is_empty() => return origins.add_tree(&self.fs, &path, &path).await,
+                    Reached::Whole(path) if !path.is_empty() => {
+                        origins.add_tree(&self.fs, &path, &path).await?;
+                        return Ok(true);
+                    }
                     Reached::Part(dir) if !is_guess && !dir.is_empty() => {
                         origins.add_path(&self.fs, &dir, &dir).await?
                     }
                     _ => {}
                 }
             }
-            Ok(())
+            Ok(false)
         })
     }
 
-    async fn add_artifact(&self, origins: &mut Origins, uri: &str, rest: &str) -> Result<()> {
+    async fn add_artifact(&self, origins: &mut Origins, uri: &str, rest: &str) -> Result<bool> {
         // An id also leads to a run or model that is deleted, or has its files elsewhere.
         let first = components(rest).next().unwrap_or_default();
         let mut paths = Vec::new();
@@ -78,14 +97,15 @@ impl Tracking {
             paths.extend(self.path_below(&owner, "").ok());
         }
 
+        let mut is_found = false;
         for path in paths {
-            visible(origins.add_tree(&self.fs, &path, uri).await)?;
+            is_found |= visible(origins.add_tree(&self.fs, &path, uri).await)?.is_some();
         }
-        Ok(())
+        Ok(is_found)
     }
 
     /// Follows a path, in which `PATH@REF` and the `PATH` of releases stand for a version.
-    async fn reach(&self, path: &str) -> Result<Reached> {
+    pub(super) async fn reach(&self, path: &str) -> Result<Reached> {
         let parts: Vec<&str> = components(path).collect();
         let mut dir = String::new();
         for (nth, part) in parts.iter().enumerate() {
@@ -119,9 +139,22 @@ impl Tracking {
 impl Dataset {
     /// The paths in the cluster that it may stand for under the default roots.
     pub(crate) fn possible_paths(&self) -> Vec<Candidate> {
-        let mut paths = possible_paths(&self.location().unwrap_or_default(), &Roots::default());
+        self.possible_paths_near(&[])
+    }
+
+    /// Also those that end as its location does, in these directories or on the way to them.
+    pub(crate) fn possible_paths_near(&self, dirs: &[String]) -> Vec<Candidate> {
+        let location = self.location().unwrap_or_default();
+        let mut paths = possible_paths(&location, &Roots::default());
         if self.name.starts_with('/') {
             paths.extend(possible_paths(&self.name, &Roots::default()));
+        }
+
+        let index = NameIndex::of(dirs);
+        for suffix in suffixes(&location) {
+            paths.extend(
+                index.bases(&suffix).iter().map(|base| Candidate { path: join(base, &suffix), is_guess: true }),
+            );
         }
         paths
     }
@@ -139,11 +172,11 @@ fn possible_paths(location: &str, roots: &Roots) -> Vec<Candidate> {
     paths.into_iter().enumerate().map(|(nth, path)| Candidate { path, is_guess: is_url || nth > 0 }).collect()
 }
 
-fn paths_of(location: &str, roots: &Roots) -> Vec<String> {
+pub(super) fn paths_of(location: &str, roots: &Roots) -> Vec<String> {
     if let Some(path) = url_path(location) {
         return match path.strip_prefix("hub/").and_then(|rest| rest.split_once("/resolve/")) {
             Some((repository, rest)) => candidates(&format!("hf://{repository}@{rest}"), roots),
-            None => vec![join(&roots.buckets, path)],
+            None => bucket_paths(location, path).iter().map(|path| join(&roots.buckets, path)).collect(),
         };
     }
 
@@ -155,8 +188,19 @@ fn paths_of(location: &str, roots: &Roots) -> Vec<String> {
     }
 }
 
+/// `BUCKET/KEY` for a path-style URL, and then for a virtual-hosted one, whose bucket may have dots.
+fn bucket_paths(url: &str, path: &str) -> Vec<String> {
+    if path.is_empty() {
+        return Vec::new();
+    }
+
+    let host = url.split('/').nth(2).and_then(|authority| authority.rsplit('@').next()).unwrap_or_default();
+    let hosted = host.match_indices('.').map(|(end, _)| join(&host[..end], path));
+    std::iter::once(path.to_string()).chain(hosted).collect()
+}
+
 /// The path of an HTTP URL, without the first slash.
-fn url_path(location: &str) -> Option<&str> {
+pub(super) fn url_path(location: &str) -> Option<&str> {
     let rest = location.strip_prefix("https://").or_else(|| location.strip_prefix("http://"))?;
     Some(rest.split(['?', '#']).next()?.split_once('/')?.1)
 }

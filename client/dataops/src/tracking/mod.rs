@@ -20,6 +20,7 @@ mod run;
 mod runs;
 mod search;
 mod sources;
+mod suffixes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
