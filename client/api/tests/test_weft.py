@@ -233,8 +233,8 @@ def test_a_policy_that_is_not_strict_ends_at_the_logged_models(ada, ours, client
     hidden = client.create_run(experiment).info.run_id
     weft("policy", "create", policy := unique(), "--read", "u:admin", "--write", "u:admin")
     weft("policy", "attach", policy, f"/experiments/{experiment}/runs/{hidden}")
-    made = ours.POST("logged-models", experiment_id=experiment, name="m", source_run_id=hidden)
-    ours.POST("runs/log-inputs", run_id=run, models=[{"model_id": made["model"]["info"]["model_id"]}])
+    made = ours.post("logged-models", experiment_id=experiment, name="m", source_run_id=hidden)
+    ours.post("runs/log-inputs", run_id=run, models=[{"model_id": made["model"]["info"]["model_id"]}])
 
     assert "--strict" in ada.use().get_run(run).data.tags["weft.warning"]
 
