@@ -61,4 +61,11 @@ fn covering_follows_a_directory_that_contains_a_result() {
 
     let said = admin.run("weft policy set risk --strict");
     assert!(said.contains("/r@1 now inherits the policy from /v/all/m@1"), "{said}");
+
+    admin.run("weft dataset publish f /gone; weft model publish f /orphan --input /gone@1");
+    admin.run("weft dataset retire /gone@1 --force");
+    admin.fails("weft policy set risk --strict", "/orphan@1 stays open");
+    admin.run("weft policy set risk --strict --orphans skip");
+    assert!(admin.run("weft policy set risk --strict --orphans restrict").contains("/orphan@1 now inherits"));
+    admin.run("weft policy set risk --strict");
 }

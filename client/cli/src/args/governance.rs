@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use weft_client::governance::{Expr, SyntaxError};
 use weft_dataops::catalog::KINDS;
 use weft_dataops::governance::audit::Cursor;
+use weft_dataops::governance::strict::Orphans;
 
 use super::values::{duration, lifetime};
 
@@ -26,6 +27,15 @@ pub(super) fn expression(text: &str) -> Result<Expr, String> {
         let shown: String = text.chars().skip(skipped).take(80).map(|c| if c.is_control() { ' ' } else { c }).collect();
         format!("{error}\n  {shown}\n  {:>1$}", '^', error.position - skipped)
     })
+}
+
+fn orphans(text: &str) -> Result<Orphans, String> {
+    match text {
+        "fail" => Ok(Orphans::Fail),
+        "restrict" => Ok(Orphans::Restrict),
+        "skip" => Ok(Orphans::Skip),
+        _ => Err("expected fail, restrict or skip".into()),
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -50,6 +60,9 @@ pub(crate) enum PolicyCommand {
         /// Also govern the releases, runs and endpoints that are derived from its data
         #[arg(long)]
         strict: bool,
+        /// For results with an input version that is deleted or at another site: fail, restrict or skip
+        #[arg(long, value_name = "ACTION", value_parser = orphans, requires = "strict")]
+        orphans: Option<Orphans>,
     },
     /// Change a policy, wherever it is attached
     #[command(after_help = EXPRESSIONS)]
@@ -75,6 +88,9 @@ pub(crate) enum PolicyCommand {
         /// Also govern the releases, runs and endpoints that are derived from its data, including existing ones
         #[arg(long, conflicts_with = "no_strict")]
         strict: bool,
+        /// For results with an input version that is deleted or at another site: fail, restrict or skip
+        #[arg(long, value_name = "ACTION", value_parser = orphans, requires = "strict")]
+        orphans: Option<Orphans>,
         /// Stop passing it on from its paths. What has inherited it keeps it
         #[arg(long)]
         no_strict: bool,
@@ -104,6 +120,9 @@ pub(crate) enum PolicyCommand {
         name: String,
         /// A path in the cluster
         path: String,
+        /// For results with an input version that is deleted or at another site: fail, restrict or skip
+        #[arg(long, value_name = "ACTION", value_parser = orphans)]
+        orphans: Option<Orphans>,
         /// Only list the releases, runs and logged models that would inherit it
         #[arg(long)]
         dry_run: bool,

@@ -61,7 +61,7 @@ async fn create(fs: &Fs, form: &NewPolicy) -> weft_dataops::Result<String> {
         audit_only: Some(false),
     };
 
-    strict::set(fs, name, true, update, form.strict.then_some(true)).await?.check()?;
+    strict::set(fs, name, true, update, form.strict.then_some(true), strict::Orphans::Fail).await?.check()?;
     Ok(format!("Policy {name} was created."))
 }
 

@@ -11,7 +11,7 @@ use weft_client::strict::Product;
 use weft_client::{VolumeId, site};
 use weft_core::governance::hints::Birth;
 
-use super::strict::{Coverage, Covered};
+use super::strict::{Coverage, Covered, Orphans, check_not_inherited};
 use super::{origins, policies};
 use crate::error::{Error, Result};
 use crate::locate::{Outage, Route, find_paths};
@@ -79,14 +79,20 @@ struct Graph<'a> {
 }
 
 /// Those that have not inherited the policy yet.
-pub(super) fn find<'a>(fs: &'a Fs, policy: &'a str, attaching: Option<String>) -> BoxFuture<'a, Result<Coverage>> {
+pub(super) fn find<'a>(
+    fs: &'a Fs,
+    policy: &'a str,
+    attaching: Option<String>,
+    orphans: Orphans,
+) -> BoxFuture<'a, Result<Coverage>> {
     Box::pin(async move {
         let (all, mut problems) = policies::list_available(fs).await?;
         let known = all.into_iter().find(|each| each.name == policy);
         let mut attached = known.ok_or_else(|| policies::missing(policy))?.paths;
         attached.extend(attaching);
         // A mirror may bring results without the data that they inherit from.
-        if attached.is_empty() && Box::pin(super::strict::check_not_inherited(fs, policy)).await.is_ok() {
+        // A detached policy still passes on from the directories that have inherited it.
+        if attached.is_empty() && Box::pin(super::strict::check_not_inherited(fs, policy)).await.is_ok() && (!problems.is_empty() || check_not_inherited(fs, policy).await.is_ok()) {
             return Ok(Coverage { problems, ..Coverage::default() });
         }
 
@@ -98,7 +104,7 @@ pub(super) fn find<'a>(fs: &'a Fs, policy: &'a str, attaching: Option<String>) -
         }
 
         graph.exempt_copies(&mut sources);
-        let mut found = graph.search(&sources);
+        let mut found = graph.search(&sources, orphans);
         found.problems.extend(problems);
         Ok(found)
     })
@@ -330,7 +336,7 @@ impl Graph<'_> {
         }
     }
 
-    fn search(&self, sources: &[Vec<Source>]) -> Coverage {
+    fn search(&self, sources: &[Vec<Source>], orphans: Orphans) -> Coverage {
         let is_governed: Vec<bool> =
             self.nodes.iter().map(|node| self.governs(&node.path, &node.product.governing)).collect();
         let mut users = vec![Vec::new(); self.nodes.len()];
@@ -343,6 +349,9 @@ impl Graph<'_> {
                     Source::Node(input) => users[*input].push(at),
                     Source::Governed(path) => queue.push_back((at, path.clone())),
                     Source::Tree(dir) => trees.entry(dir.as_str()).or_default().push(at),
+                    Source::Missing(id) if orphans == Orphans::Restrict && !is_governed[at] => {
+                        queue.push_back((at, id.clone()))
+                    }
                     Source::Missing(_) | Source::Unknown(_) => {}
                 }
             }
@@ -374,12 +383,12 @@ impl Graph<'_> {
                 found.problems.push(format!("{} was not examined: {why}", node.name()));
             }
             if let Some(Source::Missing(id)) = sources[at].iter().find(|each| matches!(each, Source::Missing(_))) {
-                found.warnings.push(format!(
-                    "{} stays open: its input {id} is deleted or at another site. If that was derived from governed \
-                     data, attach the policy to {}",
-                    node.name(),
-                    node.path
-                ));
+                let open = format!("{} stays open, since its input {id} is deleted or at another site", node.name());
+                if orphans == Orphans::Skip {
+                    found.warnings.push(open);
+                } else {
+                    found.problems.push(format!("{open}: add `--orphans restrict` or `--orphans skip`"));
+                }
             }
         }
         found

@@ -9,6 +9,7 @@ use weft_client::governance::{Change, Governance, Policy, PolicyUpdate, Right};
 use weft_client::{Ino, Kind, Refusal, VolumeId};
 
 use super::inheritance::{InputPolicies, of_run};
+use super::strict::Orphans;
 use super::{governance, inspect, inspect_all, now_s};
 use crate::error::{At, Error, Result, optional};
 use crate::locate::{Outage, Route, find_paths};
@@ -157,6 +158,11 @@ pub async fn delete_with(fs: &Fs, name: &str, force: bool) -> Result<()> {
 /// Attaches a policy to a directory, and guards its volume. Returns warnings about what it does not cover.
 /// A strict policy also [covers](super::strict::cover) the data that has been derived from there.
 pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
+    Box::pin(attach_with(fs, name, path, Orphans::Fail)).await
+}
+
+/// As [`attach`], with a decision on the orphans that a strict policy finds.
+pub async fn attach_with(fs: &Fs, name: &str, path: &str, orphans: Orphans) -> Result<Vec<String>> {
     let path = path::normalize(path)?;
     let dir = fs.locate(&path).await?;
     let is_strict = super::strict::is_strict(fs, name).await?;
@@ -168,7 +174,7 @@ pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
     let models = logged_models_at(fs, &path).await;
     dir.volume.set_policy(dir.found.ino, name, true).await.at(&path)?;
     let of_models = cover_models(fs, name, &path, models).await;
-    let covered = super::strict::after_attaching(fs, name).await?;
+    let covered = super::strict::after_attaching(fs, name, orphans).await?;
     Ok([warnings, of_models?, covered].concat())
 }
 

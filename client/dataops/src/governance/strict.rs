@@ -16,6 +16,20 @@ use crate::path;
 
 const CONCURRENCY: usize = 16;
 
+/// What becomes of an *orphan*: a result with an input version that is deleted or at another site. It may be derived
+/// from governed data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Orphans {
+    /// It is one of [`Coverage::problems`].
+    #[default]
+    Fail,
+    /// It inherits the policy, and so do its results.
+    Restrict,
+    /// It stays open, with a warning.
+    Skip,
+}
+
 /// The releases, runs and logged models that inherit a policy, and did not before.
 #[derive(Clone, Debug, Default, Serialize)]
 #[non_exhaustive]
@@ -26,7 +40,7 @@ pub struct Coverage {
     pub volumes: Vec<String>,
     /// Everything that could not be examined or restricted, each with the cause.
     pub problems: Vec<String>,
-    /// The results whose lineage ends at a missing version. Repeating the search cannot mend that.
+    /// The [orphans](Orphans) that were skipped.
     pub warnings: Vec<String>,
 }
 
@@ -58,7 +72,14 @@ impl Coverage {
 }
 
 /// Creates or changes a policy. With `strict`, also sets that attribute, and [covers](cover) what exists.
-pub async fn set(fs: &Fs, name: &str, create: bool, update: PolicyUpdate, strict: Option<bool>) -> Result<Coverage> {
+pub async fn set(
+    fs: &Fs,
+    name: &str,
+    create: bool,
+    update: PolicyUpdate,
+    strict: Option<bool>,
+    orphans: Orphans,
+) -> Result<Coverage> {
     let client = fs.client();
     let changes_mode = match strict {
         Some(true) => require_level(fs).await.map(|()| true)?,
@@ -71,7 +92,7 @@ pub async fn set(fs: &Fs, name: &str, create: bool, update: PolicyUpdate, strict
     if changes_mode {
         client.govern(Change::SetStrict { policy: name.into(), is_strict }).await?;
     }
-    if is_strict { cover(fs, name).await } else { Ok(Coverage::default()) }
+    if is_strict { cover(fs, name, orphans).await } else { Ok(Coverage::default()) }
 }
 
 /// False also if the caller sees no such policy.
@@ -80,18 +101,18 @@ pub async fn is_strict(fs: &Fs, name: &str) -> Result<bool> {
 }
 
 /// What [`cover`] would do; with `attaching`, once the policy is attached at that path too.
-pub async fn plan(fs: &Fs, name: &str, attaching: Option<&str>) -> Result<Coverage> {
+pub async fn plan(fs: &Fs, name: &str, attaching: Option<&str>, orphans: Orphans) -> Result<Coverage> {
     require_level(fs).await?;
     let attaching = match attaching {
         Some(given) => Some(path::canonicalize(fs, &path::normalize(given)?).await?),
         None => None,
     };
     let volumes = Box::pin(below::cover(fs, name, true)).await?;
-    Ok(Coverage { volumes, ..derived::find(fs, name, attaching).await? })
+    Ok(Coverage { volumes, ..derived::find(fs, name, attaching, orphans).await? })
 }
 
 /// Lets everything that is derived from a policy's data inherit it. It goes on after a problem, and can be repeated.
-pub fn cover<'a>(fs: &'a Fs, name: &'a str) -> BoxFuture<'a, Result<Coverage>> {
+pub fn cover<'a>(fs: &'a Fs, name: &'a str, orphans: Orphans) -> BoxFuture<'a, Result<Coverage>> {
     Box::pin(async move {
         let uncovered = fs.client().uncovered_policies().await?;
         let due = uncovered.into_iter().find(|(policy, _)| policy == name);
@@ -117,7 +138,7 @@ fn restrict_derived<'a>(fs: &'a Fs, name: &'a str) -> BoxFuture<'a, Result<Cover
         let mut tried = BTreeSet::new();
         // Until a result is restricted, others can be derived from it. So the last search must find nothing new.
         loop {
-            let mut found = derived::find(fs, name, None).await?;
+            let mut found = derived::find(fs, name, None, orphans).await?;
             found.covered.retain(|each| tried.insert((each.volume.id, each.dir)));
             if found.covered.is_empty() {
                 done.problems.extend(found.problems);
@@ -145,12 +166,12 @@ fn restrict_derived<'a>(fs: &'a Fs, name: &'a str) -> BoxFuture<'a, Result<Cover
 }
 
 /// Covers what exists, if the policy is strict. Returns a warning for each directory that now inherits it.
-pub(super) async fn after_attaching(fs: &Fs, name: &str) -> Result<Vec<String>> {
+pub(super) async fn after_attaching(fs: &Fs, name: &str, orphans: Orphans) -> Result<Vec<String>> {
     if !is_strict(fs, name).await? {
         return Ok(Vec::new());
     }
 
-    let done = cover(fs, name).await?;
+    let done = cover(fs, name, orphans).await?;
     done.check().map_err(|error| Error::Conflict(format!("policy {name} is attached, but {error}")))?;
     let covered = done.covered.iter().map(|each| format!("{} now inherits it from {}", each.path, each.input));
     Ok(covered.chain(done.warnings).collect())

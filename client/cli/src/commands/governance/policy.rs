@@ -7,7 +7,7 @@ use weft_client::governance::PolicyUpdate;
 use weft_dataops::governance::inbox::Item;
 use weft_dataops::governance::lifts;
 use weft_dataops::governance::policies::{self, DryRun, PolicyInfo};
-use weft_dataops::governance::strict::{self, Coverage};
+use weft_dataops::governance::strict::{self, Coverage, Orphans};
 
 use super::{fields, safe, show, table, warn};
 use crate::args::PolicyCommand;
@@ -33,16 +33,28 @@ struct WithCoverage<T> {
 
 pub(crate) async fn run(fs: &Fs, command: PolicyCommand, json: bool) -> Result<(), Failure> {
     match command {
-        PolicyCommand::Create { name, read, write, approvers, audit_only, strict } => {
+        PolicyCommand::Create { name, read, write, approvers, audit_only, strict, orphans } => {
             let update = PolicyUpdate { read: Some(read), write: Some(write), approvers, audit_only: Some(audit_only) };
-            set(fs, name, true, update, strict.then_some(true), json).await
+            set(fs, name, true, update, strict.then_some(true), orphans.unwrap_or_default(), json).await
         }
-        PolicyCommand::Set { name, read, write, approvers, audit_only, enforce, strict, no_strict, dry_run } => {
+        PolicyCommand::Set {
+            name,
+            read,
+            write,
+            approvers,
+            audit_only,
+            enforce,
+            strict,
+            no_strict,
+            orphans,
+            dry_run,
+        } => {
+            let orphans = orphans.unwrap_or_default();
             let update =
                 PolicyUpdate { read, write, approvers, audit_only: (audit_only || enforce).then_some(audit_only) };
             match dry_run {
-                true => try_change(fs, &name, &update, strict, json).await,
-                false => set(fs, name, false, update, (strict || no_strict).then_some(strict), json).await,
+                true => try_change(fs, &name, &update, strict, orphans, json).await,
+                false => set(fs, name, false, update, (strict || no_strict).then_some(strict), orphans, json).await,
             }
         }
         PolicyCommand::List => {
@@ -79,17 +91,22 @@ pub(crate) async fn run(fs: &Fs, command: PolicyCommand, json: bool) -> Result<(
             }
             show(json, &lifted, |_| format!("lifted policy {name} from {}", safe(&path)))
         }
-        PolicyCommand::Attach { name, path, dry_run: true } => {
+        PolicyCommand::Attach { name, path, orphans, dry_run: true } => {
+            let orphans = orphans.unwrap_or_default();
             let coverage = match find(fs, &name).await?.strict {
-                true => strict::plan(fs, &name, Some(path.as_str())).await.doing("find the derived data")?,
+                true => strict::plan(fs, &name, Some(path.as_str()), orphans).await.doing("find the derived data")?,
                 false => Coverage::default(),
             };
             let text = format!("would attach policy {name} to {}", safe(&path));
             let result = json!({ "name": name, "path": path });
             WithCoverage { result, coverage: Some(coverage) }.print(json, text, "would inherit")
         }
-        PolicyCommand::Attach { name, path, dry_run: false } => {
-            warn(&policies::attach(fs, &name, &path).await.doing("attach the policy")?);
+        PolicyCommand::Attach { name, path, orphans, dry_run: false } => {
+            warn(
+                &policies::attach_with(fs, &name, &path, orphans.unwrap_or_default())
+                    .await
+                    .doing("attach the policy")?,
+            );
             show(json, &json!({ "name": name, "path": path }), |_| format!("attached policy {name} to {}", safe(&path)))
         }
         PolicyCommand::Detach { name, path } => {
@@ -107,10 +124,11 @@ async fn set(
     create: bool,
     update: PolicyUpdate,
     strict: Option<bool>,
+    orphans: Orphans,
     json: bool,
 ) -> Result<(), Failure> {
     let doing = if create { "create the policy" } else { "change the policy" };
-    let coverage = Box::pin(strict::set(fs, &name, create, update, strict)).await.doing(doing)?;
+    let coverage = Box::pin(strict::set(fs, &name, create, update, strict, orphans)).await.doing(doing)?;
 
     // A volume that is down fails both, and the coverage says more.
     let result = find(fs, &name).await.map_err(|failure| coverage.check().doing(COVERING).err().unwrap_or(failure))?;
@@ -118,9 +136,17 @@ async fn set(
     WithCoverage { result, coverage: (strict == Some(true)).then_some(coverage) }.print(json, text, "now inherits")
 }
 
-async fn try_change(fs: &Fs, name: &str, update: &PolicyUpdate, strict: bool, json: bool) -> Result<(), Failure> {
+async fn try_change(
+    fs: &Fs,
+    name: &str,
+    update: &PolicyUpdate,
+    strict: bool,
+    orphans: Orphans,
+    json: bool,
+) -> Result<(), Failure> {
     let result = policies::dry_run(fs, name, update).await.doing("try the change")?;
-    let coverage = if strict { Some(strict::plan(fs, name, None).await.doing("find the derived data")?) } else { None };
+    let coverage =
+        if strict { Some(strict::plan(fs, name, None, orphans).await.doing("find the derived data")?) } else { None };
 
     let text = if strict { format!("at the policy's own paths:\n{}", effect(&result)) } else { effect(&result) };
     WithCoverage { result, coverage }.print(json, text, "would inherit")
