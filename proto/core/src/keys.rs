@@ -239,6 +239,11 @@ pub(crate) fn site_strict_policies() -> Bytes {
     Key::of(SITE).u8(179).done()
 }
 
+/// The tenant of the last policy of this name that was deleted.
+pub(crate) fn site_deleted_policy(name: &str) -> Bytes {
+    Key::of(SITE).u8(179).name(name.as_bytes()).done()
+}
+
 /// The counters of governance.
 pub(crate) fn site_counters() -> Bytes {
     Key::of(SITE).u8(161).done()

@@ -45,7 +45,12 @@ fn a_denied_governor_covers_what_exists_and_an_approver_lifts_it() {
     assert_eq!(maria.run("weft audit | grep -c policy-lifted"), "1");
 
     maria.fails("weft policy detach risk /v/loans; weft policy delete risk", "inherits policy risk");
-    maria.run("weft policy delete risk --force; weft policy lift risk /r@1 --reason over");
+    maria.run("weft policy delete risk --force");
+    admin.fails("weft cat /r/1/f", "denied");
+    admin.run("weft tenant create lab");
+    let lena = user(&admin, "lena", "--tenant lab --role governance");
+    lena.fails("weft policy create risk --read p --write p", "choose another name");
+    maria.run("weft policy lift risk /r@1 --reason over");
     olga.run("weft cat /r/1/f");
 }
 

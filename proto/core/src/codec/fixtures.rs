@@ -216,7 +216,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_volume(volume) small(volume, ino) snapshot(volume, epoch) snapshot_name(volume, &name) space(space)
         write_lease(volume, ino) xattr(volume, ino, &xattr) site_number_skip() bindings(space)
         restriction_summary(space) restriction(space, Birth { ino, time: Timestamp { secs: 7, nanos: 8 } })
-        restriction_change(space, 7) site_strict_policies()
+        restriction_change(space, 7) site_strict_policies() site_deleted_policy("name")
         bindings_source(space, volume) site_user_since(user) site_last_version(SlotId(7), ino)
         site_lift_request(7)
         site_dependents(SlotId(7), ino) site_dependent(SlotId(7), ino, 8) site_protections(SlotId(7)) site_proposal(7)

@@ -350,7 +350,10 @@ impl Context<'_, '_> {
                 self.take_over(name)?;
                 self.rules.policies[at] = policy.clone();
             }
-            Err(at) => self.rules.policies.insert(at, policy.clone()),
+            Err(at) => {
+                strict::check_not_reserved(self, name)?;
+                self.rules.policies.insert(at, policy.clone());
+            }
         }
         let Policy { read, write, approvers, .. } = &policy;
         let mode = if policy.audit_only { "audit only" } else { "enforced" };
@@ -391,6 +394,7 @@ impl Context<'_, '_> {
         self.take_over(name)?;
         requests::revoke_all(self, name)?;
         strict::store(self, name, false)?;
+        strict::reserve(self, name, tenant)?;
         self.rules.policies.retain(|policy| policy.name != name);
         self.record(tenant, "policy-deleted", format!("policy {name}"))
     }
