@@ -239,12 +239,34 @@ def test_a_policy_that_is_not_strict_ends_at_the_logged_models(ada, ours, client
     assert "--strict" in ada.use().get_run(run).data.tags["weft.warning"]
 
 
-def test_a_late_input_closes_a_run_and_its_versions(ada, client, name, run, source):
+def governed_inputs():
+    """The name of a new strict policy, and inputs under it."""
     weft("mkdir", data := f"/{unique()}")
     weft("policy", "create", policy := unique(), "--read", "u:admin", "--write", "u:admin", "--strict")
-    weft("policy", "attach", policy, data)
+    weft("policy", "attach", policy, data, "--orphans", "skip")
+    return policy, [DatasetInput(Dataset("rows", "d1", "s3", json.dumps({"uri": f"s3:/{data}/*.csv"})))]
+
+
+def test_a_cloned_run_does_not_close_its_original(key):
+    _, inputs = governed_inputs()
+    weft("volume", "create", volume := unique())
+    with Gateway("--experiments", f"/{volume}/e") as gateway:
+        client = gateway.mlflow(key).use()
+        experiment = client.create_experiment("e")
+        run = client.create_run(experiment).info.run_id
+
+    weft("snapshot", "create", f"{volume}@s")
+    weft("volume", "clone", f"{volume}@s", clone := unique())
+    with Gateway("--experiments", f"/{clone}/e") as gateway:
+        client = gateway.mlflow(key).use()
+        with refused(INVALID):
+            client.log_inputs(run, inputs)
+        client.log_inputs(client.create_run(experiment).info.run_id, inputs)
+
+
+def test_a_late_input_closes_a_run_and_its_versions(ada, client, name, run, source):
     client.create_model_version(name, source, run_id=run)
-    client.log_inputs(run, [DatasetInput(Dataset("rows", "d1", "s3", json.dumps({"uri": f"s3:/{data}/*.csv"})))])
+    client.log_inputs(run, governed_inputs()[1])
 
     assert versions(client, name) == ["1"]
     assert versions(ada.use(), name) == []

@@ -65,7 +65,14 @@ impl Request<'_> {
         let details: Vec<_> =
             inherited.iter().map(|each| format!("policy {} from {}", each.policy, each.input)).collect();
 
-        let is_new = restrict(group, self.volume, vec![(birth, Restriction::inheriting(inherited))]).await?;
+        let list = vec![(birth, Restriction::inheriting(inherited))];
+        if group.read_local(|view| is_new(view, self.volume, &list))? {
+            self.await_map().await;
+            let map = self.enforcer.map.get();
+            group.read_local(|view| self.judging(view, cred, |judge| judge.check_unshared(&map.volumes, birth)))??;
+        }
+
+        let is_new = restrict(group, self.volume, list).await?;
         let target = Target { epoch: None, ino: dir, name: None };
         if is_new && let Some(event) = self.event(group, &target, "policy-inherited", details.join(", ")) {
             self.enforcer.reporter.push(event);

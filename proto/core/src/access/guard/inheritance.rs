@@ -1,6 +1,7 @@
 //! The [restrictions](crate::namespace::restrictions) of an inode, and who may add to them.
 
-use super::{Judge, split};
+use super::scope::Scope;
+use super::{Judge, seen, split};
 use crate::access::{STICKY, WRITE, owns, verdict};
 use crate::governance::hints::Birth;
 use crate::governance::{Decision, Governing, Right, governs};
@@ -10,6 +11,7 @@ use crate::namespace::inode::{Inode, Kind};
 use crate::namespace::records;
 use crate::namespace::restrictions::{Inherited, MAX_INHERITED, Restriction, RestrictionSummary};
 use crate::refusal::Refusal;
+use crate::site::Volume;
 use crate::view::ViewError;
 
 impl<'a> Judge<'a> {
@@ -75,6 +77,30 @@ impl<'a> Judge<'a> {
             return Err(self.deny(&place, Right::Read, &each.policy));
         }
         self.require(&place, Right::Write).map(|()| birth)
+    }
+
+    /// Refuses a directory that a clone shares with an earlier volume of its space, where a restriction would hold too.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn check_unshared(&self, volumes: &[Volume], dir: Birth) -> Result<Result<(), Refusal>, ViewError> {
+        let Some(scope) = Scope::of(volumes, self.volume) else {
+            return Ok(Err(Refusal::Busy { retry_after_ms: 100 }));
+        };
+
+        for earlier in scope.related.iter().filter(|other| other.slot < scope.volume.slot) {
+            let cloned_at = scope.volume.origin.filter(|origin| origin.volume == earlier.id).map(|origin| origin.epoch);
+            let Ok(layers) = split(seen(self.view, earlier.id, cloned_at))? else { continue };
+            if records::inode_if(&layers, earlier.id, dir.ino)?.is_some_and(|inode| inode.btime == dir.time) {
+                let why = format!(
+                    "a cloned directory cannot inherit a policy, which would also close its original in volume {}: \
+                     use the original, or a new run or directory",
+                    earlier.name
+                );
+                return Ok(Err(Refusal::Invalid { why }));
+            }
+        }
+        Ok(Ok(()))
     }
 
     pub(super) fn decide_inherited(&self, policy: &str) -> Decision<'a> {
