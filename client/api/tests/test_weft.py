@@ -18,6 +18,7 @@ import pytest
 import requests
 from conftest import Gateway, new_key, read, refused, unique, wait_until, weft
 from mlflow.entities import Dataset, DatasetInput
+from mlflow.exceptions import MlflowException
 
 INVALID = "INVALID_PARAMETER_VALUE"
 DENIED = "PERMISSION_DENIED"
@@ -272,6 +273,20 @@ def test_a_late_input_closes_a_run_and_its_versions(ada, client, name, run, sour
     assert versions(ada.use(), name) == []
     with refused(DENIED):
         ada.use().get_run(run)
+
+
+def test_a_late_input_closes_the_users_of_a_version_and_reports_a_lost_one(ada, client, experiment, name, run, source):
+    for _ in range(2):
+        client.create_model_version(name, source, run_id=run)
+    client.delete_model_version(name, "2")
+    scoring = client.create_run(experiment).info.run_id
+    client.log_inputs(scoring, [DatasetInput(Dataset("m", "d1", "local", json.dumps({"uri": f"/models/{name}@1"})))])
+
+    policy, inputs = governed_inputs()
+    with pytest.raises(MlflowException, match=f"weft policy set {policy} --strict"):
+        client.log_inputs(run, inputs)
+    with refused(DENIED):
+        ada.use().get_run(scoring)
 
 
 def test_a_key_is_needed(ours):

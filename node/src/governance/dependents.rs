@@ -4,6 +4,7 @@ use weft_core::access::guard::{self, Target};
 use weft_core::entry::{Command, Cred};
 use weft_core::governance::hints::Birth;
 use weft_core::governance::holds::{self, RemoteDependent};
+use weft_core::governance::releases::CONSUMER_PREFIX;
 use weft_core::governance::{Change, GovernAnswer, GovernAsk, governs};
 use weft_core::ids::{Ino, VolumeId};
 use weft_core::level::FeatureLevel;
@@ -58,6 +59,9 @@ impl Request<'_> {
     ) -> Result<(), Refusal> {
         let on = self.readable(group, cred, dir).await?;
         self.enforcer.reporter.change(Change::Depend { on, dependent: dependent.clone() }).await?;
+        if dependent.starts_with(CONSUMER_PREFIX) {
+            return Ok(());
+        }
 
         // A mirror may have decided to drop the version without this hint. The publisher must then find it gone.
         if let Ok(mirrors) = self.enforcer.storage.mirrors() {

@@ -2,7 +2,7 @@
 //!
 //! A cluster without TLS has no policies, and is not asked.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use futures::TryStreamExt;
@@ -26,6 +26,8 @@ pub(crate) struct Origins {
     pub(crate) names: Option<Arc<NameIndex>>,
     /// A warning about an input that was not found, and may be in the cluster all the same.
     pub(crate) doubt: Option<String>,
+    /// Where the result registers as a [consumer](super::consumers).
+    pub(crate) paths: BTreeSet<String>,
     batches: Vec<Batch>,
 }
 
@@ -50,6 +52,7 @@ impl Origins {
             let governing = governing.ok_or_else(|| Error::NotFound(format!("{path} was removed")))?;
             self.policies.add(fs, &governing, input).await?;
             self.batches.push(Batch { volume, inos: vec![found.ino], input: input.into() });
+            self.paths.insert(path.into());
             Ok(())
         })
     }

@@ -4,6 +4,7 @@
 pub mod access;
 pub mod audit;
 pub mod below;
+pub(crate) mod consumers;
 mod derived;
 pub mod inbox;
 pub mod inheritance;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::{StreamExt, TryStreamExt, stream};
 use weft_client::Resolved;
 
-use super::ledger::{CONCURRENCY, Ledger};
+use super::ledger::CONCURRENCY;
 use super::{Info, Input, Provenance, Releases, Source};
 use crate::error::{Error, Result, visible};
 use crate::governance::inputs::Origins;
@@ -24,7 +24,10 @@ impl Releases {
         let fs = &self.fs;
         let mut origins = Origins::clone(&self.origins);
         for id in info.dependencies() {
-            origins.add_tree(fs, &join(&id.path, id.version), &id.to_string()).await?;
+            let dir = join(&id.path, id.version);
+            origins.add_tree(fs, &dir, &id.to_string()).await?;
+            // It lists the new version among its dependents anyway.
+            origins.paths.remove(&dir);
         }
         for input in &info.inputs {
             if let Input::Snapshot { path, .. } = input {
@@ -74,6 +77,13 @@ impl Releases {
                 found.buffered(CONCURRENCY).try_collect::<Vec<_>>().await?
             }
         };
+
+        let top = match root {
+            Source::Local(_) if inodes.is_empty() => None,
+            Source::Local(root) => visible(Box::pin(mount::cluster_path(fs, root)).await)?.flatten(),
+            Source::Cluster(root) => Some(root.clone()),
+        };
+        origins.paths.extend(top);
         origins.add_inodes(fs, inodes, root.shown("").trim_start_matches("weft:")).await
     }
 }
@@ -83,18 +93,4 @@ fn local_file(uri: &str) -> Option<PathBuf> {
     let local = uri.strip_prefix("file:")?;
     let local = PathBuf::from(urlencoding::decode(local).unwrap_or(local.into()).into_owned());
     local.exists().then_some(local)
-}
-
-/// Notes a version in the runs that it names, so that it inherits from the inputs that they log later.
-pub(super) async fn note_in_runs(ledger: &Ledger, version: u64, provenance: &Provenance) -> Result<()> {
-    // A registration is noted by its model's name, and a copy inherits only from its origin.
-    if provenance.registration.is_some() || provenance.origin.is_some() {
-        return Ok(());
-    }
-
-    let tracking = Tracking::new(ledger.fs.clone(), Arc::default(), Arc::new(RevisionCache::new(0)));
-    for uri in &provenance.external_inputs {
-        tracking.note_consumer(uri, &join(&ledger.path, version)).await?;
-    }
-    Ok(())
 }

@@ -18,6 +18,7 @@ use super::{Entry, Git, Info, MANIFEST, Manifest, Provenance, Reference, Release
 use super::{manifest, pins, register};
 use crate::catalog::Catalog;
 use crate::error::{Error, Result, optional};
+use crate::governance::consumers;
 use crate::path::{join, name};
 
 /// How often a publication starts again after it has lost its staged tree, or its path.
@@ -254,7 +255,8 @@ impl Filled {
         upload.seal(staged.ino, top).await?;
         warnings.extend(register::register(staged, &info, &provenance.identities).await?);
 
-        Box::pin(super::origins::note_in_runs(ledger, version, &provenance)).await?;
+        let dir = crate::path::join(&ledger.path, version);
+        consumers::register(&ledger.fs, &staged.origins, &ledger.volume, staged.ino, &dir).await?;
         Box::pin(staged.origins.apply_new(&ledger.fs, &ledger.volume, staged.ino)).await?;
         let aliases = commit(staged, &info, revision, alias).await?;
         if is_skip_new && let Err(error) = ledger.record_skip(skip).await {

@@ -15,6 +15,7 @@ use super::{Dataset, LoggedModel, ModelId, Roots, Run, RunId, Tracking, logged_m
 use crate::RevisionCache;
 use crate::dir::Dir;
 use crate::error::{At, Error, Result, optional, visible};
+use crate::governance::consumers;
 use crate::governance::inheritance::{governing, of_run};
 use crate::governance::inputs::Origins;
 use crate::path::{self, join, split};
@@ -31,11 +32,13 @@ impl Tracking {
         }
         for model in models {
             let uri = format!("models:/{model}");
-            self.note_consumer(&uri, &run.path).await?;
             self.add_location(&mut origins, &uri).await?;
         }
 
         origins.policies.apply(&self.fs, &run.volume, run.attr.ino).await?;
+        consumers::register(&self.fs, &origins, &run.volume, run.attr.ino, &run.path).await?;
+        origins.apply_new(&self.fs, &run.volume, run.attr.ino).await?;
+
         if let Some(warning) = origins.warning(&self.fs, &run.path).await? {
             tracing::warn!("{warning}");
             let id = split(&run.path).1.parse::<RunId>()?;
@@ -45,32 +48,32 @@ impl Tracking {
         Ok(!origins.policies.inherited().is_empty())
     }
 
-    /// Notes in a run what is derived from it. Deriving needs neither the right to write there, nor space.
-    pub(super) fn note_in_run<'a>(
-        &'a self,
-        id: RunId,
-        note: &'a (dyn Fn(&mut Run) -> Result<()> + Sync),
-    ) -> BoxFuture<'a, Result<()>> {
+    /// Notes a logged model in its run. Without the right or the space to write there, it registers as a consumer.
+    fn note_model<'a>(&'a self, run: RunId, id: ModelId, model: &'a Dir) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             if !self.fs.client().is_authenticated() {
                 return Ok(());
             }
-            let Some(dir) = visible(Dir::open(&self.fs, &self.run_path(id)).await)? else { return Ok(()) };
-            match runs::update(&dir, id, note).await {
-                Err(error) if error.is_transient() => Err(error),
-                _ => Ok(()),
+            let Some(dir) = visible(Dir::open(&self.fs, &self.run_path(run)).await)? else { return Ok(()) };
+            let note = |run: &mut Run| {
+                run.logged_models.insert(id.to_string());
+                Ok(())
+            };
+            match runs::update(&dir, run, &note).await {
+                Err(error) if !error.is_transient() => {}
+                noted => return noted.map(drop),
             }
+
+            let mut origins = Origins::default();
+            origins.paths.insert(dir.path);
+            consumers::register(&self.fs, &origins, &model.volume, model.attr.ino, &model.path).await
         })
     }
 
     /// Makes the directory of a run's logged model, under all policies of the run.
     pub(super) async fn begin_model(&self, models: &Dir, id: ModelId, run: RunId) -> Result<()> {
         let dir = models.make(&id.to_string()).await?;
-        let note = |run: &mut Run| {
-            run.logged_models.insert(id.to_string());
-            Ok(())
-        };
-        self.note_in_run(run, &note).await?;
+        self.note_model(run, id, &dir).await?;
 
         let covered = self.cover_model(run, id).await;
         if covered.is_err() {

@@ -2,124 +2,114 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use futures::future::BoxFuture;
-
 use super::inheritance::models_of;
-use super::{ModelId, Run, RunId, Tracking};
+use super::{RunId, Tracking};
 use crate::error::{Error, Result, optional};
-use crate::path::{components, join, split};
-use crate::release::{Info, Ledger, State};
+use crate::governance::consumers;
+use crate::governance::inheritance::governing;
+use crate::path::{join, split};
+use crate::release::{Dependent, Ledger, State};
 
-/// Bounds the document of a run whose model is in daily use.
-const MAX_CONSUMERS: usize = 1000;
+/// The most that one error names.
+const MAX_CAUSES: usize = 10;
 
-/// The directories of an input and of its result. Each result inherits from its own input, so that a lift holds.
-type Edges = VecDeque<(String, String)>;
+#[derive(Default)]
+struct Search {
+    /// The directories of an input and of its result. Each result inherits from its own input, so that a lift holds.
+    left: VecDeque<(String, String)>,
+    /// The directories whose results are queued, each with the policies that it had then.
+    seen: BTreeSet<(String, Vec<String>)>,
+    errors: Vec<Error>,
+}
 
 impl Tracking {
-    /// Notes in the run behind a URI that the run or version in `dir` has it as an input. Does nothing
-    /// while no policy is strict.
-    pub(crate) fn note_consumer<'a>(&'a self, uri: &'a str, dir: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let client = self.fs.client();
-            let id = id_in(uri);
-            if id.is_empty() || !client.is_authenticated() || client.strict_policies().await?.is_empty() {
-                return Ok(());
-            }
+    /// Restricts all results that this user can, and then fails if any may be left.
+    pub(super) async fn cover_derived(&self, run: RunId) -> Result<()> {
+        let own = self.run_path(run);
+        let mut search = Search::default();
+        Box::pin(self.add_results(&own, &mut search)).await?;
 
-            let model = self.readable_model(id).await?;
-            let run = model.as_ref().map_or(id, |model| model.run_id.as_str());
-            let Ok(run) = run.parse::<RunId>() else { return Ok(()) };
-            let note = |run: &mut Run| {
-                if run.consumers.len() < MAX_CONSUMERS {
-                    run.consumers.insert((dir.to_string(), uri.to_string()));
-                }
-                Ok(())
-            };
-            self.note_in_run(run, &note).await
-        })
-    }
-
-    /// Restricts all results that this user can, and then fails if any is left.
-    pub(super) async fn cover_derived(&self, run: &Run) -> Result<()> {
-        let mut left = Edges::new();
-        let mut errors: Vec<Error> = Vec::new();
-        errors.extend(Box::pin(self.add_results_of_run(run, &mut left)).await.err());
-
-        let mut seen = BTreeSet::new();
-        while let Some((from, dir)) = left.pop_front() {
-            if seen.insert((from.clone(), dir.clone())) {
-                errors.extend(self.cover_from(&from, &dir).await.err());
-                errors.extend(optional(Box::pin(self.add_results(&dir, &mut left)).await).err());
+        let mut postponed = BTreeSet::new();
+        while let Some((from, dir)) = search.left.pop_front() {
+            let Err(error) = Box::pin(self.cover_result(&from, &dir, &mut search)).await else { continue };
+            // A copy in a clone is refused until its original has inherited.
+            if !error.is_denied() && !error.is_transient() && postponed.insert((from.clone(), dir.clone())) {
+                search.left.push_back((from, dir));
+            } else {
+                search.errors.push(error);
             }
         }
 
+        let mut errors = search.errors;
         if errors.is_empty() {
             return Ok(());
         }
-        if let Some(at) = errors.iter().position(|error| !error.is_denied()) {
+        if let Some(at) = errors.iter().position(Error::is_transient) {
             return Err(errors.swap_remove(at));
         }
-        let causes: Vec<String> = errors.iter().map(Error::to_string).collect();
+
+        let policies = governing(&self.fs, &own).await?.strict;
+        let commands: Vec<String> = policies.iter().map(|name| format!("`weft policy set {name} --strict`")).collect();
+        let causes: Vec<String> = errors.iter().take(MAX_CAUSES).map(Error::to_string).collect();
         Err(Error::Denied(format!(
-            "the inputs are logged, but results of the run may be open until a governor repeats \
-             `weft policy set NAME --strict`: {}",
+            "the inputs are logged, but results of the run may be open. A governor must run {}, and attach the policy \
+             to any of these that stays open: {}",
+            commands.join(" and "),
             causes.join("; ")
         )))
     }
 
-    /// The results of a logged model are noted in its run.
-    async fn add_results(&self, dir: &str, left: &mut Edges) -> Result<()> {
+    async fn cover_result(&self, from: &str, dir: &str, search: &mut Search) -> Result<()> {
+        let needed = governing(&self.fs, from).await?.strict;
+        let present = governing(&self.fs, dir).await?;
+        let covered = self.cover_from(from, dir).await;
+        // An attached policy is enough where this user cannot add an inherited one.
+        if !needed.iter().all(|policy| present.strict.contains(policy) || present.attached.contains(policy)) {
+            covered?;
+        }
+
+        let added = Box::pin(self.add_results(dir, search)).await;
+        search.errors.extend(added.err());
+        Ok(())
+    }
+
+    async fn add_results(&self, dir: &str, search: &mut Search) -> Result<()> {
+        let policies = governing(&self.fs, dir).await?.strict;
+        if policies.is_empty() || !search.seen.insert((dir.to_string(), policies.clone())) {
+            return Ok(());
+        }
+
+        for consumer in consumers::lacking(&self.fs, dir, &policies).await? {
+            match consumer {
+                Ok(path) => search.left.push_back((dir.to_string(), path)),
+                Err(error) => search.errors.push(error),
+            }
+        }
+
         let (parent, name) = split(dir);
         if let Ok(id) = name.parse::<RunId>() {
+            if dir != self.run_path(id) {
+                return Err(Error::Conflict(format!("the logged models of {dir} are outside this gateway")));
+            }
             let run = self.run(id).await?;
-            return self.add_results_of_run(&run, left).await;
-        }
-
-        let Ok(version) = name.parse::<u64>() else { return Ok(()) };
-        let dependents = Ledger::open(&self.fs, parent).await?.dependents(version).await?;
-        for each in dependents {
-            if each.state == State::Published {
-                left.push_back((dir.to_string(), join(&each.path, each.version)));
+            for model in models_of(&run) {
+                let path = self.logged_model_path(model);
+                if optional(self.fs.metadata(&path).await)?.is_some() {
+                    search.left.push_back((dir.to_string(), path));
+                }
             }
-        }
-        Ok(())
-    }
-
-    async fn add_results_of_run(&self, run: &Run, left: &mut Edges) -> Result<()> {
-        let own = self.run_path(run.id);
-        for model in models_of(run) {
-            left.push_back((own.clone(), self.logged_model_path(model)));
-        }
-
-        for name in &run.registered_models {
-            let Some(model) = optional(self.registered_model(name).await)? else { continue };
-            for version in model.versions {
-                if version.registration.run_id == run.id.to_string() && version.details.provenance.origin.is_none() {
-                    left.push_back((own.clone(), version.details.release.directory()));
+        } else if let Ok(version) = name.parse::<u64>() {
+            let dependents = Ledger::open(&self.fs, parent).await?.dependents(version).await?;
+            for Dependent { path, version, state } in dependents {
+                if state == State::Published {
+                    search.left.push_back((dir.to_string(), join(&path, version)));
+                } else {
+                    search
+                        .errors
+                        .push(Error::Conflict(format!("{path}@{version} is at another site, or was not found")));
                 }
             }
         }
-
-        for (dir, uri) in &run.consumers {
-            // Unlike the id of a run, the path of a version can be used again.
-            if split(dir).1.parse::<RunId>().is_err() {
-                let found = optional(Info::read_with_provenance(&self.fs, dir).await)?;
-                if found.is_none_or(|(_, provenance)| !provenance.external_inputs.contains(uri)) {
-                    continue;
-                }
-            }
-            let from = id_in(uri).parse::<ModelId>().map_or_else(|_| own.clone(), |id| self.logged_model_path(id));
-            left.push_back((from, dir.clone()));
-        }
         Ok(())
-    }
-}
-
-/// The first component of a `runs:` or `models:` URI. Empty for any other.
-fn id_in(uri: &str) -> &str {
-    match uri.split_once(':') {
-        Some(("runs" | "models", rest)) => components(rest).next().unwrap_or_default(),
-        _ => "",
     }
 }

@@ -202,12 +202,6 @@ impl Tracking {
             };
 
             if let Some(run) = &run {
-                let note = |run: &mut Run| {
-                    run.registered_models.insert(name.into());
-                    Ok(())
-                };
-                self.note_in_run(run.id, &note).await?;
-
                 let uri = format!("runs:/{}", run.id);
                 self.keep_policies(&self.run_path(run.id), &uri, target, origins).await?;
                 options.inputs.push(uri);

@@ -56,12 +56,6 @@ pub struct Run {
     /// The ids of the logged models that name it as their run. They inherit the policies that it gets later.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) logged_models: BTreeSet<String>,
-    /// Likewise, the names of the registered models that may have versions of it.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub(super) registered_models: BTreeSet<String>,
-    /// Likewise, the directories of runs and versions, each with the URI by which it names this run or a model of it.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub(super) consumers: BTreeSet<(String, String)>,
     /// The latest point of each metric. In the file, it is a checkpoint of the log up to `log_offset`.
     pub metrics: BTreeMap<String, Point>,
     pub(super) log_offset: u64,
@@ -131,8 +125,7 @@ impl Run {
     pub(super) fn footprint(&self) -> usize {
         let metrics: usize = self.metrics.keys().map(|key| key.len() + 96).sum();
         let datasets: usize = self.datasets.iter().map(Dataset::footprint).sum();
-        let derived = self.logged_models.len() + self.registered_models.len() + 2 * self.consumers.len();
-        let models = (derived + self.model_inputs.len() + self.model_outputs.len()) * 96;
+        let models = (self.logged_models.len() + self.model_inputs.len() + self.model_outputs.len()) * 96;
         1024 + footprint(&self.params) + footprint(&self.tags) + metrics + datasets + models
     }
 }

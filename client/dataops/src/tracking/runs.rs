@@ -125,8 +125,8 @@ impl Tracking {
             run.model_inputs.extend(models.iter().cloned());
             Ok(())
         };
-        let run = update(&dir, id, &add).await?;
-        if inherits { Box::pin(self.cover_derived(&run)).await } else { Ok(()) }
+        update(&dir, id, &add).await?;
+        if inherits { Box::pin(self.cover_derived(id)).await } else { Ok(()) }
     }
 
     /// Records the logged models that a run has made, each with its step.

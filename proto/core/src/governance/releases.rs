@@ -23,6 +23,10 @@ use crate::{codec, keys, machine};
 
 /// The names of one version's dependents take at most this much.
 const MAX_DEPENDENTS_BYTES: u64 = 4 << 20;
+/// Begins a dependent that keeps nothing, and only inherits the policies that the directory gets later.
+pub const CONSUMER_PREFIX: &str = "consumer:";
+/// A list of this size takes no further consumer, which leaves room for releases.
+pub const MAX_CONSUMERS_BYTES: u64 = 256 << 10;
 
 /// The highest version that was published in a directory; 0 if none is known.
 ///
@@ -69,7 +73,12 @@ pub(super) fn depend(out: &mut Overlay<'_>, on: EntryId, dependent: &str) -> Res
         return Ok(());
     }
 
-    let size = records::get(out, &keys::site_dependents(slot, version))?.unwrap_or(0) + dependent.len() as u64;
+    let before: u64 = records::get(out, &keys::site_dependents(slot, version))?.unwrap_or(0);
+    if dependent.starts_with(CONSUMER_PREFIX) && machine::has_level(out, FeatureLevel::REFERENCES)? {
+        Refusal::check_size("the list of consumers", before, MAX_CONSUMERS_BYTES - 1)?;
+    }
+
+    let size = before + dependent.len() as u64;
     Refusal::check_size("the list of a version's dependents", size, MAX_DEPENDENTS_BYTES)?;
     out.put(keys::site_dependents(slot, version), codec::encode(&size));
     out.put(key, codec::encode(&dependent.to_string()));
