@@ -37,7 +37,7 @@ pub(crate) fn register<'a>(
     path: &'a str,
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
-        let mut inputs = BTreeMap::new();
+        let mut inputs: BTreeMap<String, Resolved> = BTreeMap::new();
         for each in &origins.paths {
             inputs.extend(visible(enclosing_product(fs, each).await)?.flatten());
         }

@@ -107,6 +107,11 @@ impl Ledger {
         Box::pin(async move { resolve::dependents(&Wanted::of(self, version).await?, Staging::Skip).await })
     }
 
+    /// As [`Ledger::dependents`], but waits for those that are being published.
+    pub(crate) fn await_dependents(&self, version: u64) -> BoxFuture<'_, Result<Vec<Dependent>>> {
+        Box::pin(async move { resolve::dependents(&Wanted::of(self, version).await?, Staging::Await).await })
+    }
+
     /// Whether a release has registered with a version under its present path.
     pub(crate) async fn has_hint_of(&self, version: u64, user: &Release) -> Result<bool> {
         let dir = self.version_dir(version).await?;

@@ -255,7 +255,7 @@ impl Filled {
         upload.seal(staged.ino, top).await?;
         warnings.extend(register::register(staged, &info, &provenance.identities).await?);
 
-        let dir = crate::path::join(&ledger.path, version);
+        let dir = join(&ledger.path, version);
         consumers::register(&ledger.fs, &staged.origins, &ledger.volume, staged.ino, &dir).await?;
         Box::pin(staged.origins.apply_new(&ledger.fs, &ledger.volume, staged.ino)).await?;
         let aliases = commit(staged, &info, revision, alias).await?;

@@ -99,14 +99,12 @@ impl Tracking {
                 }
             }
         } else if let Ok(version) = name.parse::<u64>() {
-            let dependents = Ledger::open(&self.fs, parent).await?.dependents(version).await?;
+            let dependents = Ledger::open(&self.fs, parent).await?.await_dependents(version).await?;
             for Dependent { path, version, state } in dependents {
                 if state == State::Published {
                     search.left.push_back((dir.to_string(), join(&path, version)));
                 } else {
-                    search
-                        .errors
-                        .push(Error::Conflict(format!("{path}@{version} is at another site, or was not found")));
+                    search.errors.push(Error::Conflict(format!("{path}@{version} is out of reach")));
                 }
             }
         }

@@ -85,7 +85,8 @@ impl<'a> Judge<'a> {
     /// The store failed.
     pub fn check_unshared(&self, volumes: &[Volume], dir: Birth) -> Result<Result<(), Refusal>, ViewError> {
         let Some(scope) = Scope::of(volumes, self.volume) else {
-            return Ok(Err(Refusal::Busy { retry_after_ms: 100 }));
+            let is_deleted = volumes.iter().any(|volume| volume.id == self.volume);
+            return Ok(if is_deleted { Ok(()) } else { Err(Refusal::Busy { retry_after_ms: 100 }) });
         };
 
         for earlier in scope.related.iter().filter(|other| other.slot < scope.volume.slot) {

@@ -334,7 +334,8 @@ fn governance(survey: &mut Survey, shell: &Shell) {
     survey.run_all(shell, &commands);
 
     shell.run(
-        "weft policy create pii --read r:admin --write r:admin --strict; weft policy attach pii /risk/loans --orphans skip
+        "weft policy create pii --read r:admin --write r:admin --strict
+        weft policy attach pii /risk/loans --orphans skip
         weft model publish loans.csv /risk/scores --input /risk/loans@1",
     );
     survey.run_all(
