@@ -37,6 +37,10 @@ pub(crate) fn register<'a>(
     path: &'a str,
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
+        if !fs.client().is_authenticated() {
+            return Ok(());
+        }
+
         let mut inputs: BTreeMap<String, Resolved> = BTreeMap::new();
         for each in &origins.paths {
             inputs.extend(visible(enclosing_product(fs, each).await)?.flatten());
