@@ -92,7 +92,10 @@ pub(super) fn find<'a>(
         attached.extend(attaching);
         // A mirror may bring results without the data that they inherit from.
         // A detached policy still passes on from the directories that have inherited it.
-        if attached.is_empty() && Box::pin(super::strict::check_not_inherited(fs, policy)).await.is_ok() && (!problems.is_empty() || check_not_inherited(fs, policy).await.is_ok()) {
+        if attached.is_empty()
+            && Box::pin(super::strict::check_not_inherited(fs, policy)).await.is_ok()
+            && (!problems.is_empty() || check_not_inherited(fs, policy).await.is_ok())
+        {
             return Ok(Coverage { problems, ..Coverage::default() });
         }
 
@@ -255,7 +258,7 @@ impl Graph<'_> {
     async fn of_dataset(&self, dataset: &Dataset) -> Vec<Source> {
         let mut found = Vec::new();
         let mut exists = false;
-        for each in dataset.possible_paths() {
+        for each in dataset.possible_paths_near(&self.attached) {
             // As when the input was logged, guessing ends at the first path that exists.
             if exists && each.is_guess {
                 continue;

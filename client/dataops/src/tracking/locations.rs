@@ -137,12 +137,8 @@ impl Tracking {
 }
 
 impl Dataset {
-    /// The paths in the cluster that it may stand for under the default roots.
-    pub(crate) fn possible_paths(&self) -> Vec<Candidate> {
-        self.possible_paths_near(&[])
-    }
-
-    /// Also those that end as its location does, in these directories or on the way to them.
+    /// The paths in the cluster that it may stand for: under the default roots, and those that end as its location does,
+    /// in these directories or on the way to them.
     pub(crate) fn possible_paths_near(&self, dirs: &[String]) -> Vec<Candidate> {
         let location = self.location().unwrap_or_default();
         let mut paths = possible_paths(&location, &Roots::default());
