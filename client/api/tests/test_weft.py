@@ -289,6 +289,23 @@ def test_a_late_input_closes_the_users_of_a_version_and_reports_a_lost_one(ada, 
         ada.use().get_run(scoring)
 
 
+def test_an_older_version_does_not_stand_in_for_a_closed_one(ada, ours, client, experiment, name, source):
+    hidden = client.create_run(experiment).info.run_id
+    client.log_inputs(hidden, governed_inputs()[1])
+    assert "weft.warning" not in client.get_run(hidden).data.tags
+    client.create_model_version(name, source)
+    client.transition_model_version_stage(name, "1", "Production")
+    client.create_model_version(name, source, run_id=hidden)
+
+    assert not ada.use().get_registered_model(name).latest_versions
+    for stages in None, ["Production"]:
+        with refused(DENIED):
+            ada.use().get_latest_versions(name, stages)
+
+    ours.use().create_model_version(name, source, description="open again")
+    assert [each.version for each in ada.use().get_latest_versions(name)] == ["3"]
+
+
 def test_a_key_is_needed(ours):
     for auth in None, (ours.auth[0], "wrong"):
         reply = requests.get(f"{ours.uri}/api/2.0/mlflow/experiments/get?experiment_id=0", auth=auth)

@@ -59,8 +59,7 @@ async fn latest_versions(store: &Tracking, name: &str, fields: &Fields) -> Resul
     let stages: Vec<Stage> = fields.texts("stages")?.iter().map(|stage| stage.parse()).collect::<Result<_, _>>()?;
     let model = store.registered_model(name).await?;
 
-    let mut latest = model.latest_versions();
-    latest.retain(|version| stages.is_empty() || stages.contains(&version.stage));
+    let latest = model.latest_in(&stages)?;
     reply::list("model_versions", &latest, None, |version| reply::version(version))
 }
 

@@ -141,7 +141,8 @@ impl Tracking {
 
         let version = match at.parse::<Stage>() {
             Ok(stage) if path.contains('/') => {
-                let newest = self.registered_model(name).await?.versions.into_iter().rfind(|each| each.stage == stage);
+                let model = self.registered_model(name).await?;
+                let newest = model.latest_in(&[stage])?.pop().cloned();
                 newest.ok_or_else(|| Error::NotFound(format!("{name} has no version in the stage {at}")))?
             }
             _ if at.eq_ignore_ascii_case(LATEST) => self.version(name, Ref::latest()).await?,

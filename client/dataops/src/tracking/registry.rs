@@ -41,6 +41,8 @@ pub struct RegisteredModel {
     pub tags: Pairs,
     /// Oldest first.
     pub versions: Vec<Version>,
+    /// The newest version that this user may not read. Its stage is unknown.
+    newest_denied: Option<u64>,
 }
 
 /// A release of a model, with its annotations applied.
@@ -114,10 +116,27 @@ impl FromStr for Stage {
 }
 
 impl RegisteredModel {
-    /// The newest version in each stage.
+    /// The newest version in each stage, unless a later one is closed to this user and so may be in that stage.
     pub fn latest_versions(&self) -> Vec<&Version> {
         let by_stage: BTreeMap<_, _> = self.versions.iter().map(|version| (version.stage, version)).collect();
-        by_stage.into_values().collect()
+        by_stage.into_values().filter(|version| Some(version.number()) > self.newest_denied).collect()
+    }
+
+    /// The newest version in each of these stages, or in all. Fails if the newest in a given stage, or the newest of
+    /// all, may be closed to this user.
+    pub fn latest_in(&self, stages: &[Stage]) -> Result<Vec<&Version>> {
+        let mut latest = self.latest_versions();
+        latest.retain(|version| stages.is_empty() || stages.contains(&version.stage));
+
+        let has_all = stages.iter().all(|stage| latest.iter().any(|version| version.stage == *stage));
+        match self.newest_denied {
+            Some(denied) if latest.is_empty() || !has_all => Err(Error::Denied(format!(
+                "you may not read version {denied} of {}, which may be the one that you ask for: request access, or \
+                 name a version by its number or an alias",
+                self.name
+            ))),
+            _ => Ok(latest),
+        }
     }
 }
 
@@ -220,13 +239,22 @@ impl Tracking {
             let ledger = self.registered(name).await?;
             let details = self.models().all_details(&ledger.path).await?;
             let versions: Vec<_> = details.into_iter().map(|details| Version::new(name, details)).collect();
+            let newest_denied = Box::pin(newest_denied(&ledger, &versions)).await?;
             let card = self.card(&ledger).await?;
 
             let created_ms = ledger.created.secs * 1000 + i64::from(ledger.created.nanos / 1_000_000);
             let changes = versions.iter().map(|version| version.updated_ms);
             let updated_ms = changes.fold(created_ms.max(card.updated_ms), i64::max);
             let Card { description, tags, .. } = card;
-            Ok(RegisteredModel { name: name.into(), created_ms, updated_ms, description, tags, versions })
+            Ok(RegisteredModel {
+                name: name.into(),
+                created_ms,
+                updated_ms,
+                description,
+                tags,
+                versions,
+                newest_denied,
+            })
         })
     }
 
@@ -387,6 +415,21 @@ impl Tracking {
             updated.await.map(drop)
         })
     }
+}
+
+async fn newest_denied(ledger: &Ledger, readable: &[Version]) -> Result<Option<u64>> {
+    let mut others = ledger.versions().await?;
+    others.retain(|number| readable.binary_search_by_key(number, Version::number).is_err());
+
+    // One may also have been published or retired meanwhile.
+    while let Some(number) = others.pop() {
+        match optional(ledger.details(number, Vec::new()).await) {
+            Ok(_) => {}
+            Err(error) if error.is_denied() => return Ok(Some(number)),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
 }
 
 fn check_tag(key: &str, value: Option<&str>) -> Result<()> {
