@@ -2,7 +2,7 @@
 
 use weft_core::entry::Cred;
 pub use weft_core::governance::Governing;
-use weft_core::governance::{GovernAnswer, GovernAsk, VolumeAsk};
+use weft_core::governance::{GovernAnswer, GovernAsk, VolumeAsk, governs};
 use weft_core::ids::Ino;
 pub use weft_core::namespace::restrictions::Inherited;
 
@@ -18,6 +18,15 @@ impl Client {
     /// The strict policies that the caller governs, and that need a search for derived data. Each comes with the count
     /// to pass to `Change::MarkCovered` afterwards.
     pub async fn uncovered_policies(&self) -> Result<Vec<(String, u64)>> {
+        let mut all = self.visible_uncovered_policies().await?;
+        let known = self.governance().await?;
+        let Some(user) = &known.caller else { return Ok(all) };
+        all.retain(|(name, _)| known.rules.policy(name).is_some_and(|policy| governs(user, policy.tenant)));
+        Ok(all)
+    }
+
+    /// As [`Client::uncovered_policies`], among all that the caller sees.
+    pub async fn visible_uncovered_policies(&self) -> Result<Vec<(String, u64)>> {
         match self.ask(GovernAsk::Uncovered).await {
             Ok(GovernAnswer::Uncovered(policies)) => Ok(policies),
             Ok(_) => Err(unexpected()),

@@ -265,6 +265,34 @@ def test_a_cloned_run_does_not_close_its_original(key):
         client.log_inputs(client.create_run(experiment).info.run_id, inputs)
 
 
+def awaits_search(policy):
+    status = subprocess.run(["weft", "cluster", "status", "--json"], check=False, stdout=subprocess.PIPE, text=True)
+    return policy in status.stdout
+
+
+def test_an_input_of_a_finished_run_asks_for_a_search(ada, experiment):
+    policy, inputs = governed_inputs()
+    weft("policy", "set", policy, "--read", "u:admin | !u:admin")
+    client = ada.use()
+    run = client.create_run(experiment).info.run_id
+    client.set_terminated(run)
+    client.log_inputs(run, inputs)
+
+    assert f"weft policy set {policy} --strict" in client.get_run(run).data.tags["weft.warning"]
+    wait_until(lambda: awaits_search(policy))
+    weft("policy", "set", policy, "--strict", "--orphans", "skip")
+    weft("policy", "set", policy, "--read", "u:admin")
+
+
+def test_a_version_has_the_warnings_of_its_registration(client, name, run, source):
+    policy, inputs = governed_inputs()
+    weft("policy", "set", policy, "--no-strict")
+    client.log_inputs(run, inputs)
+    client.create_model_version(name, source)
+
+    assert policy in client.get_model_version(name, "1").tags["weft.warning"]
+
+
 def test_a_late_input_closes_a_run_and_its_versions(ada, client, name, run, source):
     client.create_model_version(name, source, run_id=run)
     client.log_inputs(run, governed_inputs()[1])
@@ -275,7 +303,7 @@ def test_a_late_input_closes_a_run_and_its_versions(ada, client, name, run, sour
         ada.use().get_run(run)
 
 
-def test_a_late_input_closes_the_users_of_a_version_and_reports_a_lost_one(ada, client, experiment, name, run, source):
+def test_a_late_input_closes_consumers_and_reports_a_lost_one(ada, ours, client, experiment, name, run, source):
     for _ in range(2):
         client.create_model_version(name, source, run_id=run)
     client.delete_model_version(name, "2")
@@ -283,10 +311,14 @@ def test_a_late_input_closes_the_users_of_a_version_and_reports_a_lost_one(ada, 
     client.log_inputs(scoring, [DatasetInput(Dataset("m", "d1", "local", json.dumps({"uri": f"/models/{name}@1"})))])
 
     policy, inputs = governed_inputs()
-    with pytest.raises(MlflowException, match=f"weft policy set {policy} --strict"):
-        client.log_inputs(run, inputs)
+    for _ in range(2):
+        with pytest.raises(MlflowException, match=f"weft policy set {policy} --strict"):
+            client.log_inputs(run, inputs)
     with refused(DENIED):
         ada.use().get_run(scoring)
+
+    weft("policy", "set", policy, "--strict", "--orphans", "skip")
+    ours.use().log_inputs(run, inputs)
 
 
 def test_an_older_version_does_not_stand_in_for_a_closed_one(ada, ours, client, experiment, name, source):

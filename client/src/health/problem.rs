@@ -150,7 +150,7 @@ pub enum Problem {
     ChunksLost { volume: String },
     /// A rollback or a promotion waits for the volume's group or for a lease. Writes may still go to the old contents.
     PromotionWaiting { volume: String },
-    /// A mirror or a restore has brought a strict policy, and no governor has searched for earlier results since.
+    /// A mirror, a restore or a late input has brought a strict policy, and no governor has searched for results since.
     DerivedDataOpen { policy: String },
     /// The volume nears the number of files that one metadata group serves well.
     VolumeLarge { volume: String, files: u64 },

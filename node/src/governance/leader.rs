@@ -138,7 +138,7 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
     let answer = match ask {
         GovernAsk::Rules => visible_rules(view, caller, now.secs),
         GovernAsk::StrictPolicies => visible_strict(view, caller.as_ref()).map(GovernAnswer::StrictPolicies),
-        GovernAsk::Uncovered => governed_uncovered(view, caller.as_ref()).map(GovernAnswer::Uncovered),
+        GovernAsk::Uncovered => visible_uncovered(view, caller.as_ref()).map(GovernAnswer::Uncovered),
         GovernAsk::Requests => {
             let list = governance::rules(view).and_then(|rules| requests::list(view, &rules, caller.as_ref()));
             list.map(GovernAnswer::Requests)
@@ -220,10 +220,10 @@ fn governs_slot(leader: &ClusterLeader, user: &Principal, slot: SlotId) -> bool 
     leader.map().volumes.iter().any(|volume| volume.slot == slot && governs(user, volume.tenant))
 }
 
-fn governed_uncovered(view: &dyn View, caller: Option<&Principal>) -> Result<Vec<(String, u64)>, ViewError> {
+fn visible_uncovered(view: &dyn View, caller: Option<&Principal>) -> Result<Vec<(String, u64)>, ViewError> {
     let rules = governance::rules(view)?;
     let mut list = governance::uncovered::list(view)?;
-    list.retain(|(name, _)| rules.policy(name).zip(caller).is_some_and(|(policy, user)| governs(user, policy.tenant)));
+    list.retain(|(name, _)| rules.policy(name).zip(caller).is_some_and(|(policy, user)| user.sees(policy.tenant)));
     Ok(list)
 }
 

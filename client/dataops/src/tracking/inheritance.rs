@@ -10,7 +10,8 @@ use futures::future::BoxFuture;
 use weft_client::fs::Fs;
 use weft_client::inheritance::Inherited;
 
-use super::experiment::{MODELS, RUNS, set_tag};
+use super::experiment::{MODELS, RUNS};
+use super::run::MAX_TAG_CHARS;
 use super::{Dataset, LoggedModel, ModelId, Roots, Run, RunId, Tracking, logged_model, runs};
 use crate::RevisionCache;
 use crate::dir::Dir;
@@ -20,12 +21,12 @@ use crate::governance::inheritance::{governing, of_run};
 use crate::governance::inputs::Origins;
 use crate::path::{self, join, split};
 
-/// MLflow's replies have no place for a warning, so it becomes this tag of the run.
-const WARNING_TAG: &str = "weft.warning";
+/// MLflow's replies have no place for a warning, so it becomes this tag of the run or version.
+pub(super) const WARNING_TAG: &str = "weft.warning";
 
 impl Tracking {
-    /// Lets a run inherit from inputs that it is about to record. Returns whether any has a strict policy.
-    pub(super) async fn inherit_inputs(&self, run: &Dir, datasets: &[Dataset], models: &[String]) -> Result<bool> {
+    /// Lets a run inherit from inputs that it is about to record.
+    pub(super) async fn inherit_inputs(&self, run: &Dir, datasets: &[Dataset], models: &[String]) -> Result<Origins> {
         let mut origins = Origins::default();
         for dataset in datasets {
             self.add_dataset(&mut origins, dataset).await?;
@@ -36,16 +37,18 @@ impl Tracking {
         }
 
         origins.policies.apply(&self.fs, &run.volume, run.attr.ino).await?;
-        consumers::register(&self.fs, &origins, &run.volume, run.attr.ino, &run.path).await?;
+        Ok(origins)
+    }
+
+    /// Registers a run as a consumer of the inputs that it has inherited from.
+    pub(super) async fn register_inputs(&self, run: &Dir, id: RunId, origins: &Origins) -> Result<()> {
+        consumers::register(&self.fs, origins, &run.volume, run.attr.ino, &run.path).await?;
         origins.apply_new(&self.fs, &run.volume, run.attr.ino).await?;
 
         if let Some(warning) = origins.warning(&self.fs, &run.path).await? {
-            tracing::warn!("{warning}");
-            let id = split(&run.path).1.parse::<RunId>()?;
-            let tag = |run: &mut Run| set_tag(&mut run.tags, WARNING_TAG, Some(&warning));
-            runs::update(run, id, &tag).await?;
+            warn(run, id, &warning).await?;
         }
-        Ok(!origins.policies.inherited().is_empty())
+        Ok(())
     }
 
     /// Notes a logged model in its run. Without the right or the space to write there, it registers as a consumer.
@@ -121,6 +124,23 @@ impl Tracking {
         let present = governing(&self.fs, &dir.path).await?;
         Ok(needed.iter().all(|policy| present.strict.contains(policy) || present.attached.contains(policy)))
     }
+}
+
+/// Puts a warning before a run's earlier ones.
+pub(super) async fn warn(dir: &Dir, id: RunId, warning: &str) -> Result<()> {
+    tracing::warn!("{warning}");
+    let add = |run: &mut Run| {
+        let all = run.tags.entry(WARNING_TAG.into()).or_default();
+        if !all.contains(warning) {
+            *all = as_tag(&format!("{warning}\n{all}"));
+        }
+        Ok(())
+    };
+    runs::update(dir, id, &add).await.map(drop)
+}
+
+pub(super) fn as_tag(warnings: &str) -> String {
+    warnings.trim_end().chars().take(MAX_TAG_CHARS).collect()
 }
 
 /// The directories of the logged models of the run at a path, or of all runs in it. None for any other path.

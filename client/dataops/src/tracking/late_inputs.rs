@@ -1,17 +1,26 @@
 //! Passes the strict policies of a run's new input on to the run's earlier results, by a breadth-first search.
+//!
+//! The index of dependents lacks some results, such as those of older clients. Only a governor's search finds these, so
+//! the policy is marked as uncovered if they are likely, or if this search fails.
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::inheritance::models_of;
-use super::{RunId, Tracking};
+use futures::TryStreamExt;
+use weft_client::governance::Change;
+
+use super::inheritance::{models_of, warn};
+use super::runs::{self, ARTIFACTS};
+use super::{Run, RunId, Status, Tracking, now_ms};
+use crate::dir::Dir;
 use crate::error::{Error, Result, optional};
 use crate::governance::consumers;
-use crate::governance::inheritance::governing;
+use crate::governance::inheritance::{InputPolicies, governing};
 use crate::path::{join, split};
 use crate::release::{Dependent, Ledger, State};
 
 /// The most that one error names.
 const MAX_CAUSES: usize = 10;
+const YOUNG_RUN_MS: i64 = 10 * 60 * 1000;
 
 #[derive(Default)]
 struct Search {
@@ -19,44 +28,142 @@ struct Search {
     left: VecDeque<(String, String)>,
     /// The directories whose results are queued, each with the policies that it had then.
     seen: BTreeSet<(String, Vec<String>)>,
+    /// The pairs that have been queued again.
+    postponed: BTreeSet<(String, String)>,
     errors: Vec<Error>,
+    /// One of the errors is about a result that exists, and lacks a policy.
+    has_open_result: bool,
+}
+
+/// Whether a run has results that the index of dependents lacks.
+#[derive(Clone, Copy, PartialEq)]
+enum Unindexed {
+    None,
+    /// It has files, but is young and still running.
+    Unlikely,
+    Possible,
 }
 
 impl Tracking {
-    /// Restricts all results that this user can, and then fails if any may be left.
-    pub(super) async fn cover_derived(&self, run: RunId) -> Result<()> {
-        let own = self.run_path(run);
-        let mut search = Search::default();
-        Box::pin(self.add_results(&own, &mut search)).await?;
+    /// Restricts all results that this user can, and reports any that may be left. `recorded` is the outcome of
+    /// storing the inputs, whose policies the run has inherited in any case.
+    pub(super) async fn cover_derived(&self, dir: &Dir, inputs: &InputPolicies, recorded: Result<Run>) -> Result<()> {
+        let policies: BTreeSet<String> = inputs.inherited().into_iter().map(|each| each.policy).collect();
+        let covered = match recorded {
+            Ok(run) if !policies.is_empty() => Box::pin(self.cover_or_report(dir, &run, &policies)).await,
+            other => other.map(drop),
+        };
 
-        let mut postponed = BTreeSet::new();
-        while let Some((from, dir)) = search.left.pop_front() {
-            let Err(error) = Box::pin(self.cover_result(&from, &dir, &mut search)).await else { continue };
-            // A copy in a clone is refused until its original has inherited.
-            if !error.is_denied() && !error.is_transient() && postponed.insert((from.clone(), dir.clone())) {
-                search.left.push_back((from, dir));
-            } else {
-                search.errors.push(error);
-            }
+        if covered.is_err()
+            && let Err(error) = self.mark_uncovered(&policies).await
+        {
+            tracing::warn!(%error, "results of {} may be open, and the governors were not told", dir.path);
         }
+        covered
+    }
 
-        let mut errors = search.errors;
-        if errors.is_empty() {
-            return Ok(());
-        }
+    async fn cover_or_report(&self, dir: &Dir, run: &Run, policies: &BTreeSet<String>) -> Result<()> {
+        let Search { mut errors, has_open_result, .. } = Box::pin(self.cover_indexed(&dir.path)).await;
         if let Some(at) = errors.iter().position(Error::is_transient) {
             return Err(errors.swap_remove(at));
         }
+        if errors.is_empty() {
+            return Box::pin(self.report_unindexed(dir, run, policies)).await;
+        }
+        if !has_open_result && self.has_governor_searched(run, policies).await? {
+            return Ok(());
+        }
 
-        let policies = governing(&self.fs, &own).await?.strict;
-        let commands: Vec<String> = policies.iter().map(|name| format!("`weft policy set {name} --strict`")).collect();
+        self.ask_for_search(dir, run.id, policies).await?;
         let causes: Vec<String> = errors.iter().take(MAX_CAUSES).map(Error::to_string).collect();
         Err(Error::Denied(format!(
             "the inputs are logged, but results of the run may be open. A governor must run {}, and attach the policy \
              to any of these that stays open: {}",
-            commands.join(" and "),
+            commands(policies),
             causes.join("; ")
         )))
+    }
+
+    /// Reports each policy once: later results inherit it when they are made.
+    async fn report_unindexed(&self, dir: &Dir, run: &Run, policies: &BTreeSet<String>) -> Result<()> {
+        let attached = governing(&self.fs, &dir.path).await?.attached;
+        let mut new = policies - &run.covered_policies;
+        new.retain(|policy| !run.reported_policies.contains(policy) && !attached.contains(policy));
+        if new.is_empty() {
+            return Ok(());
+        }
+
+        let unindexed = Box::pin(self.unindexed(dir, run.id)).await?;
+        if unindexed != Unindexed::None {
+            let warning = format!(
+                "an input was logged late. Earlier results of this run stay open if they come from an older client or \
+                 another site, are retired, or name only a directory above it, until a governor of their site runs {}",
+                commands(&new)
+            );
+            warn(dir, run.id, &warning).await?;
+        }
+        if unindexed == Unindexed::Possible {
+            return self.ask_for_search(dir, run.id, &new).await;
+        }
+
+        let note = |run: &mut Run| {
+            run.covered_policies.extend(new.iter().cloned());
+            Ok(())
+        };
+        runs::update(dir, run.id, &note).await.map(drop)
+    }
+
+    async fn unindexed(&self, dir: &Dir, id: RunId) -> Result<Unindexed> {
+        let run = self.run(id).await?;
+        if !matches!(run.status, Status::Running | Status::Scheduled) || run.end_ms.is_some() {
+            return Ok(Unindexed::Possible);
+        }
+
+        let artifacts = join(&dir.path, ARTIFACTS);
+        let mut has_files = !models_of(&run).is_empty();
+        if let Some(mut entries) = optional(self.fs.read_dir(&artifacts).await)? {
+            has_files |= entries.try_next().await?.is_some();
+        }
+
+        let is_old = now_ms() - dir.attr.btime.millis() > YOUNG_RUN_MS;
+        if is_old && (has_files || !run.metrics.is_empty() || run.artifact_location.is_some()) {
+            return Ok(Unindexed::Possible);
+        }
+        Ok(if has_files { Unindexed::Unlikely } else { Unindexed::None })
+    }
+
+    /// The note follows the mark, so a noted policy without a mark has been searched since.
+    async fn ask_for_search(&self, dir: &Dir, id: RunId, policies: &BTreeSet<String>) -> Result<()> {
+        self.mark_uncovered(policies).await?;
+        let note = |run: &mut Run| {
+            run.reported_policies.extend(policies.iter().cloned());
+            Ok(())
+        };
+        runs::update(dir, id, &note).await.map(drop)
+    }
+
+    async fn has_governor_searched(&self, run: &Run, policies: &BTreeSet<String>) -> Result<bool> {
+        let due = Box::pin(self.fs.client().visible_uncovered_policies()).await?;
+        Ok(policies.is_subset(&run.reported_policies) && due.iter().all(|(policy, _)| !policies.contains(policy)))
+    }
+
+    async fn mark_uncovered(&self, policies: &BTreeSet<String>) -> Result<()> {
+        for policy in policies {
+            Box::pin(self.fs.client().govern(Change::MarkUncovered { policy: policy.clone() })).await?;
+        }
+        Ok(())
+    }
+
+    async fn cover_indexed(&self, run: &str) -> Search {
+        let mut search = Search::default();
+        let added = Box::pin(self.add_results(run, &mut search)).await;
+        search.errors.extend(added.err());
+
+        while let Some((from, dir)) = search.left.pop_front() {
+            let covered = Box::pin(self.cover_result(&from, &dir, &mut search)).await;
+            search.errors.extend(covered.err());
+        }
+        search
     }
 
     async fn cover_result(&self, from: &str, dir: &str, search: &mut Search) -> Result<()> {
@@ -64,13 +171,20 @@ impl Tracking {
         let present = governing(&self.fs, dir).await?;
         let covered = self.cover_from(from, dir).await;
         // An attached policy is enough where this user cannot add an inherited one.
-        if !needed.iter().all(|policy| present.strict.contains(policy) || present.attached.contains(policy)) {
-            covered?;
+        let is_closed =
+            needed.iter().all(|policy| present.strict.contains(policy) || present.attached.contains(policy));
+        if !is_closed && let Err(error) = covered {
+            // A copy in a clone is refused until its original has inherited.
+            let pair = (from.to_string(), dir.to_string());
+            if !error.is_denied() && !error.is_transient() && search.postponed.insert(pair.clone()) {
+                search.left.push_back(pair);
+                return Ok(());
+            }
+            search.has_open_result = true;
+            return Err(error);
         }
 
-        let added = Box::pin(self.add_results(dir, search)).await;
-        search.errors.extend(added.err());
-        Ok(())
+        Box::pin(self.add_results(dir, search)).await
     }
 
     async fn add_results(&self, dir: &str, search: &mut Search) -> Result<()> {
@@ -110,4 +224,9 @@ impl Tracking {
         }
         Ok(())
     }
+}
+
+fn commands(policies: &BTreeSet<String>) -> String {
+    let all: Vec<String> = policies.iter().map(|name| format!("`weft policy set {name} --strict`")).collect();
+    all.join(" and ")
 }

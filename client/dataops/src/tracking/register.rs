@@ -7,6 +7,7 @@ use weft_client::Kind;
 
 use super::artifacts::{self, Owner};
 use super::claim::Overlap;
+use super::inheritance::{WARNING_TAG, as_tag};
 use super::names::check_length;
 use super::registry::{MAX_TEXT_CHARS, check_texts};
 use super::{Dataset, LoggedModel, ModelId, Pairs, Run, RunId, Stage, Tracking, Version, now_ms};
@@ -81,17 +82,30 @@ impl Tracking {
 
             let version = match published {
                 Ok(published) => {
-                    published.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
                     if is_of_run && let Some(run) = run {
                         // An input that was logged during the commit has not found this version.
                         self.cover_from(&self.run_path(run), &published.release.directory()).await?;
                     }
-                    Ok(self.version(name, Ref::Version(published.release.info.version)).await?)
+                    Ok(Box::pin(self.with_warnings(name, published.release.info.version, &published.warnings)).await?)
                 }
                 Err(error) => Err(error),
             };
             claim.conclude(version).await
         })
+    }
+
+    /// A new version, tagged with the warnings of its publication. The reply has the tag even if storing it fails.
+    async fn with_warnings(&self, name: &str, number: u64, warnings: &[String]) -> Result<Version> {
+        let mut version = self.version(name, Ref::Version(number)).await?;
+        if !warnings.is_empty() {
+            let text = as_tag(&warnings.join("\n"));
+            tracing::warn!("{text}");
+            if let Err(error) = self.tag_version(name, number, WARNING_TAG, Some(&text)).await {
+                tracing::warn!(%error, "the warning was not stored");
+            }
+            version.tags.insert(WARNING_TAG.into(), text);
+        }
+        Ok(version)
     }
 
     /// The owner of a source, and its path there. Nothing outside the cluster is ever fetched.

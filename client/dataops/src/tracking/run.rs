@@ -56,6 +56,12 @@ pub struct Run {
     /// The ids of the logged models that name it as their run. They inherit the policies that it gets later.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) logged_models: BTreeSet<String>,
+    /// The strict policies of its inputs that have been passed on to its earlier results.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) covered_policies: BTreeSet<String>,
+    /// Those for which a governor's search has been asked for instead.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) reported_policies: BTreeSet<String>,
     /// The latest point of each metric. In the file, it is a checkpoint of the log up to `log_offset`.
     pub metrics: BTreeMap<String, Point>,
     pub(super) log_offset: u64,

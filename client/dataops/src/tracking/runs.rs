@@ -114,7 +114,7 @@ impl Tracking {
         for dataset in &mut datasets {
             dataset.release = self.release_of(dataset).await?;
         }
-        let inherits = Box::pin(self.inherit_inputs(&dir, &datasets, models)).await?;
+        let origins = Box::pin(self.inherit_inputs(&dir, &datasets, models)).await?;
 
         let add = |run: &mut Run| {
             for dataset in &datasets {
@@ -125,8 +125,12 @@ impl Tracking {
             run.model_inputs.extend(models.iter().cloned());
             Ok(())
         };
-        update(&dir, id, &add).await?;
-        if inherits { Box::pin(self.cover_derived(id)).await } else { Ok(()) }
+        let record = async {
+            self.register_inputs(&dir, id, &origins).await?;
+            update(&dir, id, &add).await
+        };
+        let recorded = Box::pin(record).await;
+        Box::pin(self.cover_derived(&dir, &origins.policies, recorded)).await
     }
 
     /// Records the logged models that a run has made, each with its step.

@@ -86,7 +86,7 @@ pub enum Change {
     /// As `TakePolicy`, with its strictness. Unless it `is_attached` at the source, it leaves a policy of another origin
     /// alone: the source may have inherited it from here. Nodes only; needs feature level 12.
     FollowPolicy { volume: VolumeId, site: String, policy: Box<Policy>, is_strict: bool, is_attached: bool },
-    /// Notes that a policy needs a search for derived data. Nodes only; needs feature level 12.
+    /// Notes that a policy needs a search for derived data. Nodes, governors and its readers; needs feature level 12.
     MarkUncovered { policy: String },
     /// Notes a complete search that began after this many of those. Governors only; needs feature level 12.
     MarkCovered { policy: String, events: u64 },
@@ -192,6 +192,15 @@ pub(crate) fn apply_from(
         Change::SetPolicy { name, create, update } => cx.set_policy(name, *create, update)?,
         Change::DeletePolicy { name } => cx.delete_policy(name)?,
         Change::SetStrict { policy, is_strict } => cx.set_strict(policy, *is_strict)?,
+        Change::MarkUncovered { policy } => {
+            check_name(policy)?;
+            if let Some(user) = &cx.author
+                && !cx.rules.decide_inherited(policy, user, now.secs).allows()
+            {
+                cx.check_governs(cx.policy(policy)?.tenant)?;
+            }
+            uncovered::mark(cx.out, policy)?;
+        }
         Change::MarkCovered { policy, events } => {
             cx.check_governs(cx.policy(policy)?.tenant)?;
             uncovered::clear(cx.out, policy, *events)?;
@@ -241,10 +250,6 @@ pub(crate) fn apply_from(
             sign_in::sign_in(&mut cx, person)?;
         }
         Change::ProtectMirror { volume, protections } => protection::mirror(cx.out, *volume, protections)?,
-        Change::MarkUncovered { policy } => {
-            check_name(policy)?;
-            uncovered::mark(cx.out, policy)?;
-        }
         Change::FollowPolicy { volume, site, policy, is_strict, is_attached } => {
             if *is_attached || cx.rules.policy(&policy.name).is_none() || cx.is_taken_from(site, &policy.name)? {
                 cx.take_policy(*volume, site, policy)?;

@@ -58,7 +58,7 @@ pub enum GovernAsk {
     ReceivedProtections { slot: SlotId, token: u64 },
     /// `StrictPolicies`: those that the caller sees. Nodes before feature level 12 lack it.
     StrictPolicies,
-    /// `Uncovered`: those that the caller governs. Nodes before feature level 12 lack it.
+    /// `Uncovered`: those that the caller sees. Nodes before feature level 12 lack it.
     Uncovered,
     /// `LiftRequests`; see [`super::lifts::list`]. Needs feature level 12.
     LiftRequests,

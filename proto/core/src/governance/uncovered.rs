@@ -1,4 +1,4 @@
-//! The strict policies that a mirror or a restore has brought to data from which results may have been derived already.
+//! The strict policies that a mirror, a restore or a late input has brought to data that may have results already.
 //!
 //! Only a governor's client searches for those. Each policy counts such events, and records the count at which the last
 //! complete search began, so an event during a search is not lost.
