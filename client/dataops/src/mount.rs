@@ -1,6 +1,7 @@
 //! From a path on a mount to the same file's path in the cluster.
 
 use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -14,6 +15,7 @@ use crate::governance::junctions;
 use crate::path;
 
 const PAGE: u32 = 1024;
+const MAX_DIRECTORIES: usize = 10_000;
 
 /// What a mount says about one of its files.
 struct Mounted {
@@ -66,6 +68,42 @@ pub(crate) async fn inodes(fs: &Fs, files: Vec<PathBuf>) -> Result<Vec<(Volume, 
             found.push((fs.client().volume_by_id(VolumeId(volume)).await?, Ino(ino)));
         } else if let Some(path) = cluster_path(fs, &local).await? {
             found.push((fs.locate(&path).await?.volume, Ino(ino)));
+        }
+    }
+    Ok(found)
+}
+
+/// The relative paths of a local input and of the readable directories below it, and whether those are all.
+pub(crate) async fn directories(top: &Path) -> Result<(Vec<String>, bool)> {
+    let top = top.to_path_buf();
+    blocking(move || {
+        let mut found = vec![String::new()];
+        let mut left = vec![top.clone()];
+        while let Some(dir) = left.pop() {
+            let skipped = [ErrorKind::PermissionDenied, ErrorKind::NotFound, ErrorKind::NotADirectory];
+            match subdirectories(&dir) {
+                Err(error) if skipped.contains(&error.kind()) => continue,
+                Err(source) => return Err(Error::Local { path: dir, source }),
+                Ok(below) => left.extend(below),
+            }
+
+            match dir.strip_prefix(&top).unwrap_or(&dir).to_str() {
+                Some("") => {}
+                Some(path) if found.len() < MAX_DIRECTORIES => found.push(path.to_string()),
+                _ => return Ok((found, false)),
+            }
+        }
+        Ok((found, true))
+    })
+    .await
+}
+
+fn subdirectories(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in dir.read_dir()? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            found.push(entry.path());
         }
     }
     Ok(found)

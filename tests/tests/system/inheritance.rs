@@ -41,6 +41,16 @@ fn versions_inherit_by_any_spelling_and_their_path_still_works_for_a_denied_user
     assert!(said.contains("passes on no policy"), "{said}");
     intern.run("weft cat /n/5/f >/dev/null; weft model publish rows /n --input s3://loans/1/f");
 
+    // An open namesake hides no match.
+    ada.run("weft dataset publish rows /loans; weft dataset publish rows /open");
+    for (version, uri) in (1..).zip(["file:///gone/loans/1/f", "s3://loans/1/f"]) {
+        ada.run(&format!("weft model publish rows /o --input {uri}"));
+        is_denied(&format!("/o/{version}/f"));
+    }
+    let said = ada.run("weft model publish rows /o --input file:///gone/open/1/f --input models:/unlisted/1 2>&1");
+    assert!(said.contains("may also be /v/risk/loans/1/f") && said.contains("unlisted/1 was not found"), "{said}");
+    intern.run("weft cat /o/3/f >/dev/null");
+
     ada.run("weft model annotate /m@1 --tag secret");
     is_denied("/m/.staging/annotations-1.jsonl");
 

@@ -24,7 +24,7 @@ pub(crate) struct Origins {
     pub(crate) policies: InputPolicies,
     /// Loaded for the first input that needs it.
     pub(crate) names: Option<Arc<NameIndex>>,
-    /// A warning about an input that was not found, and may be in the cluster all the same.
+    /// Warnings about inputs whose policies are not known for certain.
     pub(crate) doubt: Option<String>,
     /// Where the result registers as a [consumer](super::consumers).
     pub(crate) paths: BTreeSet<String>,
@@ -55,6 +55,13 @@ impl Origins {
             self.paths.insert(path.into());
             Ok(())
         })
+    }
+
+    pub(crate) fn add_doubt(&mut self, doubt: String) {
+        self.doubt = Some(match self.doubt.take() {
+            Some(earlier) => format!("{earlier}; {doubt}"),
+            None => doubt,
+        });
     }
 
     /// Adds those of the inodes that exist.

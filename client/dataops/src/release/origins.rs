@@ -51,7 +51,11 @@ impl Releases {
                 Some(None) => _ = tracking.add_resolved(&mut origins, uri).await?,
                 // It is on a mount, but has no path in this cluster.
                 None => {
-                    Box::pin(self.add_source(&mut origins, &Source::Local(local), &[String::new()])).await?;
+                    let (dirs, is_complete) = mount::directories(&local).await?;
+                    if !is_complete {
+                        origins.add_doubt(format!("only a part of {uri} was searched for strict policies"));
+                    }
+                    Box::pin(self.add_source(&mut origins, &Source::Local(local), &dirs)).await?;
                     tracking.add_location(&mut origins, uri).await?;
                 }
             }

@@ -4,7 +4,7 @@ use futures::future::BoxFuture;
 use weft_client::Flags;
 
 use super::datasets::candidates;
-use super::suffixes::suffixes;
+use super::suffixes::{Match, suffixes};
 use super::{Dataset, ModelId, Roots, RunId, Tracking};
 use crate::error::{Error, Result, visible};
 use crate::governance::inputs::Origins;
@@ -32,14 +32,17 @@ pub(super) enum Reached {
 impl Tracking {
     pub(super) async fn add_dataset(&self, origins: &mut Origins, dataset: &Dataset) -> Result<()> {
         if let Some(id) = &dataset.release {
-            return origins.add_tree(&self.fs, &join(&id.path, id.version), &id.to_string()).await;
+            origins.add_tree(&self.fs, &join(&id.path, id.version), &id.to_string()).await?;
         }
 
-        if let Some(location) = dataset.location() {
-            self.add_location(origins, &location).await?;
-        }
-        if dataset.name.starts_with('/') {
-            self.add_location(origins, &dataset.name).await?;
+        let by_name = dataset.name.starts_with('/').then(|| dataset.name.clone());
+        for location in dataset.location().into_iter().chain(by_name) {
+            // Under any other spelling, the release may be a namesake.
+            let rest = dataset.release.as_ref().and_then(|id| location.strip_prefix(id.path.as_str()));
+            let is_release = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '@']));
+            if !is_release {
+                self.add_location(origins, &location).await?;
+            }
         }
         Ok(())
     }
@@ -50,32 +53,35 @@ impl Tracking {
             let artifact = url_path(location).and_then(|path| path.split_once(ARTIFACTS_ROUTE));
             let location =
                 artifact.map_or_else(|| location.to_string(), |(_, rest)| format!("mlflow-artifacts:/{rest}"));
-            if self.add_resolved(origins, &location).await? {
+            if !self.fs.client().is_authenticated() {
                 return Ok(());
             }
-            Box::pin(self.add_by_suffix(origins, &location)).await
+
+            let resolved = self.add_resolved(origins, &location).await?;
+            Box::pin(self.add_by_suffix(origins, &location, resolved)).await
         })
     }
 
-    /// Adds what a location names under these roots. Returns whether that settles its policies.
+    /// Adds what a location names under these roots.
     pub(crate) fn add_resolved<'a>(
         &'a self,
         origins: &'a mut Origins,
         location: &'a str,
-    ) -> BoxFuture<'a, Result<bool>> {
+    ) -> BoxFuture<'a, Result<Option<Match>>> {
         Box::pin(async move {
             if !self.fs.client().is_authenticated() {
-                return Ok(true);
+                return Ok(None);
             }
             if let Some(("runs" | "models" | "mlflow-artifacts", rest)) = location.split_once(':') {
                 return self.add_artifact(origins, location, rest).await;
             }
 
             for Candidate { path, is_guess } in possible_paths(location, &self.roots) {
+                let length = components(&path).count();
                 match self.reach(&path).await? {
                     Reached::Whole(path) if !path.is_empty() => {
                         origins.add_tree(&self.fs, &path, &path).await?;
-                        return Ok(true);
+                        return Ok(Some(Match { path, length }));
                     }
                     Reached::Part(dir) if !is_guess && !dir.is_empty() => {
                         origins.add_path(&self.fs, &dir, &dir).await?
@@ -83,11 +89,11 @@ impl Tracking {
                     _ => {}
                 }
             }
-            Ok(false)
+            Ok(None)
         })
     }
 
-    async fn add_artifact(&self, origins: &mut Origins, uri: &str, rest: &str) -> Result<bool> {
+    async fn add_artifact(&self, origins: &mut Origins, uri: &str, rest: &str) -> Result<Option<Match>> {
         // An id also leads to a run or model that is deleted, or has its files elsewhere.
         let first = components(rest).next().unwrap_or_default();
         let mut paths = Vec::new();
@@ -97,11 +103,13 @@ impl Tracking {
             paths.extend(self.path_below(&owner, "").ok());
         }
 
-        let mut is_found = false;
+        let mut found = None;
         for path in paths {
-            is_found |= visible(origins.add_tree(&self.fs, &path, uri).await)?.is_some();
+            if visible(origins.add_tree(&self.fs, &path, uri).await)?.is_some() {
+                found = Some(Match { path, length: components(rest).count() });
+            }
         }
-        Ok(is_found)
+        Ok(found)
     }
 
     /// Follows a path, in which `PATH@REF` and the `PATH` of releases stand for a version.

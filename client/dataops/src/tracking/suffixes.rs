@@ -1,6 +1,7 @@
 //! Longest-suffix matching, for an input whose beginning only its user knows: a mount point, or a gateway's directory.
 //!
-//! A match with strictly governed data counts as that data, although it may be a namesake.
+//! A match with strictly governed data counts as that data, although it may be a namesake. All matches of a URI count,
+//! and the longest ones of a local path. A shorter one is a warning, since it is likely by chance.
 
 use std::sync::Arc;
 
@@ -17,9 +18,27 @@ use crate::path::{components, join};
 const MAX_LIKELY_EXPERIMENT: u32 = 1 << 16;
 const MAX_SUFFIXES: usize = 32;
 
+/// What a location names under the known roots.
+pub(crate) struct Match {
+    pub(super) path: String,
+    /// How many components of the location it took.
+    pub(super) length: usize,
+}
+
 impl Tracking {
-    /// Adds the strictly governed data that a location may stand for, if it leads nowhere under these roots.
-    pub(super) async fn add_by_suffix(&self, origins: &mut Origins, location: &str) -> Result<()> {
+    /// Adds the strictly governed data that a location may stand for, besides what it has been `resolved` to.
+    pub(super) async fn add_by_suffix(
+        &self,
+        origins: &mut Origins,
+        location: &str,
+        resolved: Option<Match>,
+    ) -> Result<()> {
+        // A run or logged model has no namesake.
+        let is_id = |part: &str| part.parse::<RunId>().is_ok() || part.parse::<ModelId>().is_ok();
+        if resolved.as_ref().is_some_and(|known| known.path.split('/').any(is_id)) {
+            return Ok(());
+        }
+
         let suffixes = suffixes(location);
         let Some(longest) = suffixes.first() else { return Ok(()) };
         let index = match origins.names.clone() {
@@ -31,27 +50,55 @@ impl Tracking {
             return Ok(());
         }
 
-        let mut found = Box::pin(self.match_ids(location)).await?;
+        let is_local = local_path(location).is_some();
+        let whole = components(longest).count();
+        let mut best = resolved.as_ref().map_or(0, |known| known.length);
+        let is_exact = is_local && best >= whole;
+
+        let mut found = Vec::new();
+        for path in Box::pin(self.match_ids(location)).await? {
+            found.push(Match { path, length: whole });
+        }
         for suffix in &suffixes {
-            if found.is_empty() {
-                found = Box::pin(self.match_suffix(&index, suffix)).await?;
+            for path in Box::pin(self.match_suffix(&index, suffix)).await? {
+                found.push(Match { path, length: components(suffix).count() });
             }
         }
-        if found.is_empty() && (index.is_partial || local_path(location).is_some()) {
-            origins.doubt = Some(format!(
-                "the input {longest} was not found in the cluster, and passes on no policy: if it is there, name it \
-                 by its path in the cluster"
-            ));
+        if let Some(known) = &resolved {
+            // A stage matches all versions, and has been resolved to one.
+            let inside = join(&known.path, "");
+            found.retain(|each| !inside.starts_with(&join(&each.path, "")));
         }
 
-        for path in found {
-            // The user cannot have read a namesake that a policy closes.
+        let mut doubt = None;
+        if resolved.is_none() && found.is_empty() {
+            doubt = Some("was not found in the cluster, and passes on no policy".to_string());
+        }
+        for Match { path, length } in found {
             let mut own = Origins::default();
             visible(own.add_tree(&self.fs, &path, &path).await)?;
             let inherited = own.policies.inherited();
-            if !inherited.is_empty() && inherited.iter().all(|each| index.policies.contains(&each.policy)) {
+            // The user cannot have read a namesake that a policy closes.
+            if !inherited.iter().all(|each| index.policies.contains(&each.policy)) {
+                continue;
+            }
+
+            best = best.max(length);
+            let Some(new) = inherited.iter().find(|each| !origins.policies.passes_on(&each.policy)) else { continue };
+            if is_exact || (is_local && length < best) {
+                doubt = Some(format!("may also be {path}, and does not pass on its policy {}", new.policy));
+            } else {
                 origins.add_tree(&self.fs, &path, &path).await?;
             }
+        }
+
+        let has_all = index.policies.iter().all(|policy| origins.policies.passes_on(policy));
+        if doubt.is_none() && !has_all && !is_exact && (index.is_partial || best == 0) {
+            doubt = Some("may be strictly governed data that was not searched".to_string());
+        }
+        if let Some(doubt) = doubt {
+            origins
+                .add_doubt(format!("the input {longest} {doubt}: if it is there, name it by its path in the cluster"));
         }
         Ok(())
     }
