@@ -140,6 +140,24 @@ def test_links_lead_from_data_to_run_to_model_and_back(sign_in, ids, api):
     expect(page.locator("h1")).to_have_text("/datasets/sales")
 
 
+def test_the_link_of_a_lift_works_for_an_approver_who_may_not_read(sign_in, tmp_path):
+    script = """
+        echo 1 >"$F"; weft volume create lifts; weft dataset publish "$F" /lifts/rows
+        weft policy create lifts --read r:admin --write r:admin --approvers u:ben --strict
+        weft policy attach lifts /lifts/rows --orphans skip
+        weft dataset publish "$F" /lifts/sums --input /lifts/rows@1
+        weft policy lift lifts /lifts/sums@1 --request --reason cleared
+    """
+    sh(script, F=str(tmp_path / "f"))
+
+    ben = sign_in("ben")
+    ben.goto("/requests")
+    ben.get_by_role("button", name="Deny").click()
+    expect(ben.get_by_role("status")).to_contain_text("denied")
+    ben.get_by_role("link", name="/lifts/sums/1").click()
+    expect(ben.get_by_text("is inherited from")).to_be_visible()
+
+
 def test_a_user_asks_for_data_and_previews_it(sign_in):
     ben, maria = sign_in("ben"), sign_in("maria")
     ben.get_by_role("link", name="Catalog").click()

@@ -6,6 +6,7 @@ use axum::Extension;
 use axum::extract::{Form, Query};
 use axum::http::Uri;
 use axum::response::Redirect;
+use futures::TryStreamExt;
 use maud::{Markup, html};
 use serde::Deserialize;
 use weft_client::fs::Fs;
@@ -42,7 +43,7 @@ pub(crate) async fn requests(
                 @if let Some(proposal) = item.proposal() {
                     (proposal::describe(&fs, proposal).await)
                 } @else if let Item::Lift(lift) = item {
-                    "Lift policy " (request.policy) " from " a href=(url("/files", &request.path)) { (request.path) }
+                    "Lift policy " (request.policy) " from " a href=(lift_url(&fs, &request.path).await) { (request.path) }
                     br; span.muted { "inherited from " (lift.input) }
                 } @else {
                     a href=(url("/catalog", &request.path)) { (request.path) }
@@ -82,6 +83,16 @@ pub(crate) async fn requests(
         }
     };
     Ok(Page::new("/requests", "Requests for access", body))
+}
+
+/// An approver need not be a reader. The catalog's page names the inherited policies, and offers a request for access.
+async fn lift_url(fs: &Fs, path: &str) -> String {
+    let list = async {
+        let mut entries = fs.read_dir(path).await?;
+        entries.try_next().await
+    };
+    let is_readable = Box::pin(list).await.is_ok();
+    url(if is_readable { "/files" } else { "/catalog" }, path)
 }
 
 fn may_decide(item: &Item, user: &User) -> bool {
