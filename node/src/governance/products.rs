@@ -24,6 +24,8 @@ const ROUND: Duration = Duration::from_millis(500);
 const MAX_INPUTS_BYTES: usize = 512 << 10;
 /// Begins a manifest's list of files, which comes last.
 const FILES: &[u8] = b",\n  \"files\": [";
+/// A longer list of files gets no fingerprints.
+const MAX_FILES_BYTES: usize = 64 << 10;
 const KEYS: &[&str] = &[
     "digest",
     "inputs",
@@ -31,6 +33,7 @@ const KEYS: &[&str] = &[
     "origin",
     "external_inputs",
     "identities",
+    "resolved",
     "registration",
     "datasets",
     "model_inputs",
@@ -105,7 +108,9 @@ impl Request<'_> {
 }
 
 fn inputs_of(mut bytes: Vec<u8>) -> Result<String, String> {
+    let mut files = None;
     if let Some(end) = memchr::memmem::find(&bytes, FILES) {
+        files = fingerprints(&bytes[end + 1..]);
         bytes.truncate(end);
         bytes.push(b'}');
     }
@@ -115,6 +120,9 @@ fn inputs_of(mut bytes: Vec<u8>) -> Result<String, String> {
     }
 
     keep(&mut document, KEYS);
+    if let Some(files) = files {
+        document["fingerprints"] = Value::from(files);
+    }
     if let Some(registration) = document.get_mut("registration") {
         keep(registration, &["source", "run_id", "model_id"]);
     }
@@ -124,6 +132,18 @@ fn inputs_of(mut bytes: Vec<u8>) -> Result<String, String> {
 
     let inputs = document.to_string();
     if inputs.len() > MAX_INPUTS_BYTES { Err("it names too many inputs".into()) } else { Ok(inputs) }
+}
+
+/// The first 48 bits of the hash of each file that is not empty, from a manifest's last key. They show which versions
+/// share files.
+fn fingerprints(tail: &[u8]) -> Option<Vec<u64>> {
+    if tail.len() > MAX_FILES_BYTES {
+        return None;
+    }
+
+    let list: Value = serde_json::from_slice(&[b"{".as_slice(), tail].concat()).ok()?;
+    let files = list["files"].as_array()?.iter().filter(|file| file["size"].as_u64().is_some_and(|size| size > 0));
+    files.map(|file| u64::from_str_radix(file["sha256"].as_str()?.get(..12)?, 16).ok()).collect()
 }
 
 fn keep(value: &mut Value, keys: &[&str]) {
@@ -145,5 +165,12 @@ mod tests {
         let cut_manifest = "{\"message\": \"secret\", \"inputs\": [],\n  \"files\": [{\"pa";
         assert_eq!(inputs_of(cut_manifest.into()).unwrap(), r#"{"inputs":[]}"#);
         assert!(inputs_of("{".into()).is_err());
+    }
+
+    #[test]
+    fn files_are_passed_on_only_as_fingerprints() {
+        let files = r#"{"path": "secret", "size": 1, "sha256": "0000000000ffab"}, {"size": 0}, {"path": "d"}"#;
+        let manifest = format!("{{\"format\": 1,\n  \"files\": [{files}]}}");
+        assert_eq!(inputs_of(manifest.into()).unwrap(), r#"{"fingerprints":[255]}"#);
     }
 }

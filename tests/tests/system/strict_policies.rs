@@ -74,3 +74,31 @@ fn covering_follows_a_directory_that_contains_a_result() {
     assert!(admin.run("weft policy set risk --strict --orphans restrict").contains("/orphan@1 now inherits"));
     admin.run("weft policy set risk --strict");
 }
+
+#[test]
+fn covering_follows_what_sources_and_aliases_led_to_at_publication() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let olga = user(&admin, "olga", "");
+    admin.run(
+        "weft volume create v; weft mkdir -p /models /v/new /v/risk/raw/eu; echo x >f
+        weft put f /v/new/f; weft put f /v/risk/raw/eu/rows.csv; weft dataset publish f /v/risk/loans
+        weft policy create risk --read u:admin --write u:admin --approvers u:olga; weft policy attach risk /v/risk
+        weft model publish f /models/m --alias a; weft model publish f /models/m --input /v/risk/loans@1 --alias b
+        weft model publish f /clean --input models:/m@a; weft model publish f /uri --input s3://models/m/@b/f
+        weft model publish weft:/models/m/2/f /part; weft dataset publish weft:/v/new /moved
+        weft model publish f /mounted --input file:///no-such-mount/rows.csv
+        weft model alias /models/m a 2; weft model alias /models/m b 1; weft mv /v/new /v/renamed
+        weft policy set risk --strict; weft policy attach risk /v/renamed",
+    );
+    for path in ["/uri", "/part", "/moved", "/mounted"] {
+        olga.fails(&format!("weft cat {path}/1/f"), "denied");
+    }
+    olga.run("weft cat /clean/1/f; weft policy lift risk /models/m@2 --reason cleared");
+
+    admin.run(
+        "weft model publish f /cleared --input hf://m; weft model publish f /models/m --input /v/risk/loans@1
+        weft policy set risk --strict",
+    );
+    olga.run("weft cat /cleared/1/f");
+}

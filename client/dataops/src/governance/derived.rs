@@ -1,7 +1,11 @@
 //! Finds the products that are derived from a policy's data: a breadth-first search over the inputs that the servers
 //! report. It reads no file, so it needs no right under any policy.
 
+mod recorded;
+mod unrecorded;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::OnceLock;
 
 use futures::future::BoxFuture;
 use serde::Deserialize;
@@ -11,11 +15,13 @@ use weft_client::strict::Product;
 use weft_client::{VolumeId, site};
 use weft_core::governance::hints::Birth;
 
+use self::recorded::{Place, prefer};
+use super::name_index::NameIndex;
 use super::strict::{Coverage, Covered, Orphans, check_not_inherited};
 use super::{origins, policies};
 use crate::error::{Error, Result};
-use crate::locate::{Outage, Route, find_paths};
-use crate::path::{components, join, split};
+use crate::locate::{Outage, Route, VolumePaths, find_paths};
+use crate::path::{join, split};
 use crate::release::whereabouts::KeptFiles;
 use crate::release::{Input, Provenance, ReleaseId};
 use crate::tracking::Dataset;
@@ -33,6 +39,8 @@ struct Document {
     model_inputs: Vec<String>,
     model_outputs: Vec<(String, i64)>,
     run_id: String,
+    /// Of the contents of a version's files, unless it has too many.
+    fingerprints: Option<BTreeSet<u64>>,
 }
 
 /// A product in one volume.
@@ -52,8 +60,12 @@ enum Source {
     Governed(String),
     /// A directory, with the products that are below it now.
     Tree(String),
-    /// A version that no volume or snapshot has, so that its own inputs are unknown.
+    /// A version or volume that cannot be found, so that its own inputs and policies are unknown.
     Missing(String),
+    /// A version that may have been read. If the policy reaches it, the product is an orphan.
+    Possible(usize),
+    /// A local path that matches nothing, or a location with a governed namesake.
+    Uncertain(String),
     /// With the cause.
     Unknown(String),
 }
@@ -63,6 +75,8 @@ enum Key {
     Birth(Birth),
     Digest(String),
     Path(String),
+    /// The versions of this path.
+    Ledger(String),
     /// Of a run or logged model.
     Id(String),
     /// The run that made the logged model with this id.
@@ -76,6 +90,10 @@ struct Graph<'a> {
     attached: Vec<String>,
     nodes: Vec<Node>,
     index: BTreeMap<Key, Vec<usize>>,
+    tops: BTreeMap<VolumeId, VolumePaths>,
+    places: BTreeMap<Birth, Vec<Place>>,
+    /// Loaded for the first input that needs it.
+    names: OnceLock<NameIndex>,
 }
 
 /// Those that have not inherited the policy yet.
@@ -99,7 +117,16 @@ pub(super) fn find<'a>(
             return Ok(Coverage { problems, ..Coverage::default() });
         }
 
-        let mut graph = Graph { fs, policy, attached, nodes: Vec::new(), index: BTreeMap::new() };
+        let mut graph = Graph {
+            fs,
+            policy,
+            attached,
+            nodes: Vec::new(),
+            index: BTreeMap::new(),
+            tops: BTreeMap::new(),
+            places: BTreeMap::new(),
+            names: OnceLock::new(),
+        };
         problems.extend(Box::pin(graph.load()).await?);
         let mut sources = Vec::new();
         for node in &graph.nodes {
@@ -107,6 +134,11 @@ pub(super) fn find<'a>(
         }
 
         graph.exempt_copies(&mut sources);
+        for (node, own) in graph.nodes.iter().zip(&mut sources) {
+            own.extend(node.origins().flat_map(|origin| graph.of_origin(origin)));
+            own.extend(graph.possible_bases(node));
+        }
+
         let mut found = graph.search(&sources, orphans);
         found.problems.extend(problems);
         Ok(found)
@@ -126,7 +158,7 @@ impl Graph<'_> {
         let fs = self.fs;
         let volumes = volumes(fs).await?;
         let live: BTreeSet<VolumeId> = volumes.iter().filter(|each| each.is_live()).map(|each| each.id).collect();
-        let tops = find_paths(fs, &live, None, Outage::Tolerated).await?;
+        self.tops = find_paths(fs, &live, None, Outage::Tolerated).await?;
 
         let mut problems = Vec::new();
         for volume in &volumes {
@@ -135,14 +167,20 @@ impl Graph<'_> {
                 problems.push(format!("volume {} was not examined: {error}", volume.name));
             }
             for product in products.unwrap_or_default() {
-                let path = match tops.get(&volume.id) {
-                    Some(top) => top.shown(&Route::parse(&product.path)),
-                    None => format!("{}:{}", volume.name, product.path),
-                };
+                let path = self.shown(volume, &Route::parse(&product.path));
                 self.add(volume, path, product);
             }
         }
+
+        problems.extend(Box::pin(self.locate_origins(&volumes)).await);
         Ok(problems)
+    }
+
+    fn shown(&self, volume: &site::Volume, below: &Route) -> String {
+        match self.tops.get(&volume.id) {
+            Some(top) => top.shown(below),
+            None => format!("{}:{}", volume.name, below.text()),
+        }
     }
 
     fn add(&mut self, volume: &site::Volume, path: String, mut product: Product) {
@@ -158,10 +196,15 @@ impl Graph<'_> {
             digest => Key::Digest(digest.into()),
         });
         keys.extend(document.model_outputs.iter().map(|(id, _)| Key::MakerOf(id.clone())));
+
+        let node = Node { volume: volume.clone(), path, product, document };
+        if node.version().is_some() {
+            keys.push(Key::Ledger(ledger_of(&node.path)));
+        }
         for key in keys {
             self.index.entry(key).or_default().push(self.nodes.len());
         }
-        self.nodes.push(Node { volume: volume.clone(), path, product, document });
+        self.nodes.push(node);
     }
 
     fn get(&self, key: Key) -> Vec<usize> {
@@ -183,21 +226,37 @@ impl Graph<'_> {
                 }
             }
         }
+
+        let mut locations = provenance.external_inputs.clone();
         for dataset in datasets {
             match &dataset.release {
                 Some(id) => releases.push(id),
-                None => found.extend(self.of_dataset(dataset).await),
+                None => {
+                    locations.extend(dataset.location());
+                    locations.extend(dataset.name.starts_with('/').then(|| dataset.name.clone()));
+                }
             }
         }
-        for uri in &provenance.external_inputs {
-            let source = serde_json::json!({ "uri": uri }).to_string();
-            found.extend(self.of_dataset(&Dataset { source, ..Dataset::default() }).await);
+        let mut all: BTreeSet<String> = datasets.iter().filter_map(Dataset::location).collect();
+        all.extend(locations.iter().cloned());
+        if let Some(resolved) = &provenance.resolved {
+            locations.retain(|location| !resolved.locations.contains(location));
+        }
+
+        let unknown = |error: Error| vec![Source::Unknown(error.to_string())];
+        for location in &locations {
+            found.extend(Box::pin(self.of_location(location)).await.unwrap_or_else(unknown));
+        }
+        if !self.governs(&node.path, &node.product.governing) {
+            for location in &all {
+                found.extend(Box::pin(self.of_namesakes(location)).await.unwrap_or_else(unknown));
+            }
         }
 
         for id in releases {
             let copies = self.versions(id, provenance);
             if copies.is_empty() {
-                found.extend(self.of_path(&id.path, false).await);
+                found.extend(self.of_path(&id.path).await);
                 found.push(Source::Missing(id.to_string()));
             }
             found.extend(copies.into_iter().map(Source::Node));
@@ -220,10 +279,10 @@ impl Graph<'_> {
         found
     }
 
-    /// The copies of a version. A clone may have policies of its own, so the one at the recorded path is preferred.
+    /// The copies of a version.
     fn versions(&self, id: &ReleaseId, provenance: &Provenance) -> Vec<usize> {
         let path = join(&id.path, id.version);
-        let mut copies = match provenance.identities.release(id) {
+        let copies = match provenance.identities.release(id) {
             Some(identity) => self.get(Key::Birth(identity.tree)),
             None => {
                 // A version cannot move within its volume.
@@ -232,10 +291,7 @@ impl Graph<'_> {
                 same
             }
         };
-        if copies.iter().any(|at| self.nodes[*at].path == path) {
-            copies.retain(|at| self.nodes[*at].path == path);
-        }
-        copies
+        prefer(copies, |at| self.nodes[*at].path == path)
     }
 
     /// A directory that is an input includes the governed directories below it.
@@ -244,50 +300,26 @@ impl Graph<'_> {
             return vec![Source::Governed(path.into())];
         }
 
-        let mut found = self.of_path(path, false).await;
+        let mut found = self.of_path(path).await;
         found.push(Source::Tree(path.trim_end_matches('/').into()));
         let kept = files.find(self.fs, "/").await;
         match kept {
-            Ok(Some(kept)) => found.extend(self.of_path(&kept, false).await),
+            Ok(Some(kept)) => found.extend(self.of_path(&kept).await),
             Ok(None) => {}
             Err(error) => found.push(Source::Unknown(error.to_string())),
         }
         found
     }
 
-    async fn of_dataset(&self, dataset: &Dataset) -> Vec<Source> {
-        let mut found = Vec::new();
-        let mut exists = false;
-        for each in dataset.possible_paths_near(&self.attached) {
-            // As when the input was logged, guessing ends at the first path that exists.
-            if exists && each.is_guess {
-                continue;
-            }
-            found.extend(self.of_path(&each.path, each.is_guess).await);
-
-            let dir = before_glob(&each.path);
-            exists = false;
-            if !dir.is_empty() {
-                match self.fs.try_exists(&dir).await.map_err(Error::from) {
-                    Ok(is_there) => exists = is_there,
-                    // `of_path` has reported a denial that matters.
-                    Err(error) if error.is_bad_path() || error.is_denied() => {}
-                    Err(error) => {
-                        // A wrong guess would restrict the result for good.
-                        exists = true;
-                        found.push(Source::Unknown(error.to_string()));
-                    }
-                }
-
-                let is_governed = self.attached.iter().any(|top| is_within(top, &dir));
-                found.push(if is_governed { Source::Governed(dir) } else { Source::Tree(dir) });
-            }
+    fn of_tree(&self, dir: &str) -> Source {
+        if self.attached.iter().any(|top| is_within(top, dir)) {
+            return Source::Governed(dir.into());
         }
-        found
+        Source::Tree(dir.trim_end_matches('/').into())
     }
 
-    async fn of_path(&self, path: &str, must_exist: bool) -> Vec<Source> {
-        let found = Box::pin(self.follow(path, must_exist)).await;
+    async fn of_path(&self, path: &str) -> Vec<Source> {
+        let found = Box::pin(self.follow(path)).await;
         match found {
             Ok(found) => found,
             Err(error) if error.is_bad_path() => Vec::new(),
@@ -295,12 +327,9 @@ impl Graph<'_> {
         }
     }
 
-    async fn follow(&self, given: &str, must_exist: bool) -> Result<Vec<Source>> {
+    async fn follow(&self, given: &str) -> Result<Vec<Source>> {
         let path = origins::resolve(self.fs, given).await?;
         let nearest = origins::nearest(self.fs, &path).await?;
-        if must_exist && nearest.obstacle.as_ref().is_some_and(|error| !error.is_denied()) {
-            return Ok(Vec::new());
-        }
         if self.governs(&path, &nearest.governing) {
             return Ok(vec![Source::Governed(given.into())]);
         }
@@ -346,16 +375,18 @@ impl Graph<'_> {
         let mut trees: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         let mut queue = VecDeque::new();
         for (at, own) in sources.iter().enumerate() {
+            let restricts_orphan = orphans == Orphans::Restrict && !is_governed[at];
             for source in own {
                 match source {
-                    Source::Node(input) if is_governed[*input] => queue.push_back((at, self.nodes[*input].name())),
-                    Source::Node(input) => users[*input].push(at),
+                    Source::Missing(_) | Source::Possible(_) if !restricts_orphan => {}
+                    Source::Node(input) | Source::Possible(input) if is_governed[*input] => {
+                        queue.push_back((at, self.nodes[*input].name()))
+                    }
+                    Source::Node(input) | Source::Possible(input) => users[*input].push(at),
                     Source::Governed(path) => queue.push_back((at, path.clone())),
                     Source::Tree(dir) => trees.entry(dir.as_str()).or_default().push(at),
-                    Source::Missing(id) if orphans == Orphans::Restrict && !is_governed[at] => {
-                        queue.push_back((at, id.clone()))
-                    }
-                    Source::Missing(_) | Source::Unknown(_) => {}
+                    Source::Missing(id) => queue.push_back((at, id.clone())),
+                    Source::Uncertain(_) | Source::Unknown(_) => {}
                 }
             }
         }
@@ -378,23 +409,68 @@ impl Graph<'_> {
             found.covered.push(Covered { path: node.name(), input, volume, dir: node.product.dir });
         }
 
+        self.report_open(sources, orphans, |at| is_governed[at] || reached.contains(&at), &mut found);
+        found
+    }
+
+    /// Adds the doubts about the products that stay open.
+    fn report_open(
+        &self,
+        sources: &[Vec<Source>],
+        orphans: Orphans,
+        is_closed: impl Fn(usize) -> bool,
+        found: &mut Coverage,
+    ) {
+        let mut unrecorded = Vec::new();
+        let mut uncertain = Vec::new();
         for (at, node) in self.nodes.iter().enumerate() {
-            if is_governed[at] || self.has_inherited(at) || reached.contains(&at) {
+            if is_closed(at) || self.has_inherited(at) {
                 continue;
             }
             if let Some(Source::Unknown(why)) = sources[at].iter().find(|each| matches!(each, Source::Unknown(_))) {
                 found.problems.push(format!("{} was not examined: {why}", node.name()));
             }
-            if let Some(Source::Missing(id)) = sources[at].iter().find(|each| matches!(each, Source::Missing(_))) {
-                let open = format!("{} stays open, since its input {id} is deleted or at another site", node.name());
-                if orphans == Orphans::Skip {
-                    found.warnings.push(open);
-                } else {
-                    found.problems.push(format!("{open}: add `--orphans restrict` or `--orphans skip`"));
+            if let Some(Source::Uncertain(path)) = sources[at].iter().find(|each| matches!(each, Source::Uncertain(_)))
+            {
+                uncertain.push(format!("{} ({path})", node.name()));
+            }
+            if node.lacks_record() {
+                unrecorded.push(node.name());
+            }
+
+            let cause = sources[at].iter().find_map(|source| match source {
+                Source::Missing(id) => {
+                    Some(format!("its input {id} is deleted, at another site, or of an unknown version"))
                 }
+                Source::Possible(input) if is_closed(*input) => {
+                    Some(format!("it has not recorded whether it was made from {}", self.nodes[*input].name()))
+                }
+                _ => None,
+            });
+            let Some(cause) = cause else { continue };
+            let open = format!("{} stays open, since {cause}", node.name());
+            if orphans == Orphans::Skip {
+                found.warnings.push(open);
+            } else {
+                found.problems.push(format!("{open}: add `--orphans restrict` or `--orphans skip`"));
             }
         }
-        found
+
+        found.warnings.extend(self.warning("versions that have not recorded their source", &unrecorded));
+        found.warnings.extend(self.warning("results with an input that cannot be identified", &uncertain));
+    }
+
+    fn warning(&self, kind: &str, names: &[String]) -> Option<String> {
+        const MAX_NAMED: usize = 20;
+        if names.is_empty() {
+            return None;
+        }
+
+        let mut list = names[..names.len().min(MAX_NAMED)].join(", ");
+        if names.len() > MAX_NAMED {
+            list = format!("{list} and {} more", names.len() - MAX_NAMED);
+        }
+        Some(format!("{kind} stay open; attach policy {} to any that holds its data: {list}", self.policy))
     }
 }
 
@@ -405,17 +481,28 @@ impl Node {
         above.filter_map(|dir| trees.remove(dir)).flatten().map(|user| (user, self.name())).collect()
     }
 
+    fn version(&self) -> Option<u64> {
+        if self.document.digest.is_empty() { None } else { split(&self.path).1.parse().ok() }
+    }
+
+    /// Whether it is a version whose source is unknown.
+    fn lacks_record(&self) -> bool {
+        let Provenance { resolved, origin, registration, .. } = &self.document.provenance;
+        self.version().is_some() && resolved.is_none() && origin.is_none() && registration.is_none()
+    }
+
     fn name(&self) -> String {
-        let (ledger, version) = split(&self.path);
-        let is_version = !self.document.digest.is_empty() && version.parse::<u64>().is_ok();
-        if is_version { format!("{ledger}@{version}") } else { self.path.clone() }
+        match self.version() {
+            Some(version) => format!("{}@{version}", split(&self.path).0),
+            None => self.path.clone(),
+        }
     }
 }
 
-/// Empty for the root.
-fn before_glob(path: &str) -> String {
-    let fixed = components(path).take_while(|part| !part.contains(['*', '?', '[', '{']));
-    fixed.fold(String::new(), |dir, part| join(&dir, part))
+/// The live path of a version's ledger, also if only a snapshot has the version.
+fn ledger_of(version: &str) -> String {
+    let (top, below) = version.split_at(version.find("/.snapshot/").unwrap_or(0));
+    format!("{top}{}", split(without_snapshot(below)).0)
 }
 
 fn is_within(path: &str, top: &str) -> bool {

@@ -14,6 +14,7 @@ use weft_client::{Flags, Ino, Kind, Resolved, Volume};
 
 use super::inheritance::InputPolicies;
 use super::name_index::NameIndex;
+use super::resolved::{OriginInodes, ResolvedOrigins};
 use super::{governance, now_s, policies, strict};
 use crate::error::{At, Error, Result, optional, visible};
 use crate::path::{canonicalize, split};
@@ -28,7 +29,10 @@ pub(crate) struct Origins {
     pub(crate) doubt: Option<String>,
     /// Where the result registers as a [consumer](super::consumers).
     pub(crate) paths: BTreeSet<String>,
+    /// See [`ResolvedOrigins::locations`].
+    pub(crate) locations: BTreeSet<String>,
     batches: Vec<Batch>,
+    to_record: Vec<OriginInodes>,
 }
 
 /// Inodes of one input, in one volume or snapshot.
@@ -51,6 +55,7 @@ impl Origins {
             let governing = volume.governing(fs.cred(), &[found.ino]).await.at(path)?.pop().flatten();
             let governing = governing.ok_or_else(|| Error::NotFound(format!("{path} was removed")))?;
             self.policies.add(fs, &governing, input).await?;
+            self.record(&volume, input, path).inos.insert(found.ino);
             self.batches.push(Batch { volume, inos: vec![found.ino], input: input.into() });
             self.paths.insert(path.into());
             Ok(())
@@ -64,10 +69,17 @@ impl Origins {
         });
     }
 
-    /// Adds those of the inodes that exist.
-    pub(crate) async fn add_inodes(&mut self, fs: &Fs, inodes: Vec<(Volume, Ino)>, input: &str) -> Result<()> {
+    /// Adds those of the inodes that exist. `path` is the input's in the cluster, or empty.
+    pub(crate) async fn add_inodes(
+        &mut self,
+        fs: &Fs,
+        inodes: Vec<(Volume, Ino)>,
+        input: &str,
+        path: &str,
+    ) -> Result<()> {
         for batch in batches(inodes, input) {
             batch.add_to(fs, &mut self.policies).await?;
+            self.record(&batch.volume, input, path).inos.extend(&batch.inos);
             self.batches.push(batch);
         }
         Ok(())
@@ -81,6 +93,7 @@ impl Origins {
             }
             self.add_path(fs, path, input).await?;
             let top = fs.locate(path).await?;
+            self.record(&top.volume, input, path).trees.insert(top.found.ino);
             if !has_subdirectories(&top) {
                 return Ok(());
             }
@@ -125,6 +138,44 @@ impl Origins {
                 self.batches.extend(batches(admitted, input));
             }
             Ok(())
+        })
+    }
+
+    /// As [`Origins::add_tree`], for an input whose identity the manifest has anyway.
+    pub(crate) async fn add_identified(&mut self, fs: &Fs, path: &str, input: &str) -> Result<()> {
+        let count = self.to_record.len();
+        self.add_tree(fs, path, input).await?;
+        self.to_record.truncate(count);
+        Ok(())
+    }
+
+    fn record(&mut self, volume: &Volume, input: &str, path: &str) -> &mut OriginInodes {
+        let known = self.to_record.iter().position(|each| each.input == input && each.volume.is_same(volume));
+        let at = known.unwrap_or(self.to_record.len());
+        if known.is_none() {
+            self.to_record.push(OriginInodes {
+                volume: volume.clone(),
+                input: input.into(),
+                path: path.into(),
+                inos: BTreeSet::new(),
+                trees: BTreeSet::new(),
+            });
+        }
+        &mut self.to_record[at]
+    }
+
+    /// The record for the result's document. `None` without TLS, where nothing is resolved.
+    pub(crate) fn resolved<'a>(&'a self, fs: &'a Fs) -> BoxFuture<'a, Result<Option<ResolvedOrigins>>> {
+        Box::pin(async move {
+            if !fs.client().is_authenticated() {
+                return Ok(None);
+            }
+
+            let mut origins = BTreeSet::new();
+            for each in &self.to_record {
+                origins.insert(each.resolve(fs).await?);
+            }
+            Ok(Some(ResolvedOrigins { origins, locations: self.locations.clone() }))
         })
     }
 

@@ -16,6 +16,7 @@ pub mod origins;
 pub mod policies;
 pub mod proposals;
 pub mod requests;
+pub(crate) mod resolved;
 pub mod strict;
 pub mod tenants;
 

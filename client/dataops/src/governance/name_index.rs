@@ -30,16 +30,6 @@ pub(crate) struct NameIndex {
 }
 
 impl NameIndex {
-    /// An index of these directories, with unknown entries.
-    pub(crate) fn of(dirs: &[String]) -> NameIndex {
-        let mut index = NameIndex::default();
-        for dir in dirs.iter().filter(|dir| dir.starts_with('/')) {
-            index.insert(dir);
-            index.unlisted.insert(dir.clone());
-        }
-        index
-    }
-
     pub(crate) fn load(fs: &Fs) -> BoxFuture<'_, Result<NameIndex>> {
         Box::pin(async move {
             let mut index = NameIndex { policies: admitting(fs).await?, ..NameIndex::default() };
@@ -52,23 +42,30 @@ impl NameIndex {
                 index.insert(&path);
             }
 
-            let mut left = VecDeque::<String>::new();
+            let mut tops = Vec::new();
             for policy in Box::pin(policies::list(fs)).await? {
                 if index.policies.contains(&policy.name) {
-                    left.extend(policy.paths.into_iter().filter(|path| path.starts_with('/')));
+                    tops.extend(policy.paths);
                 }
             }
-            left.iter().for_each(|path| index.insert(path));
-
-            for _ in 0..MAX_DIRECTORIES {
-                let Some(dir) = left.pop_front() else { break };
-                if visible(index.list(fs, &dir, &mut left).await)? != Some(true) {
-                    index.unlisted.insert(dir);
-                }
-            }
-            index.is_partial = !left.is_empty() || !index.unlisted.is_empty();
+            index.add_trees(fs, tops).await?;
             Ok(index)
         })
+    }
+
+    /// Adds attachments, and the directories below them.
+    pub(super) async fn add_trees(&mut self, fs: &Fs, tops: Vec<String>) -> Result<()> {
+        let mut left: VecDeque<String> = tops.into_iter().filter(|path| path.starts_with('/')).collect();
+        left.iter().for_each(|path| self.insert(path));
+
+        for _ in 0..MAX_DIRECTORIES {
+            let Some(dir) = left.pop_front() else { break };
+            if visible(self.list(fs, &dir, &mut left).await)? != Some(true) {
+                self.unlisted.insert(dir);
+            }
+        }
+        self.is_partial = !left.is_empty() || !self.unlisted.is_empty();
+        Ok(())
     }
 
     /// The directories in which a relative path may begin. The root is empty.
@@ -98,7 +95,7 @@ impl NameIndex {
     }
 
     /// Adds an absolute path, and those above it.
-    fn insert(&mut self, mut path: &str) {
+    pub(super) fn insert(&mut self, mut path: &str) {
         while path.len() > 1 && path.starts_with('/') {
             let (parent, name) = split(path);
             if !self.parents.entry(name.into()).or_default().insert(parent.into()) {

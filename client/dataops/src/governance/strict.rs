@@ -16,8 +16,8 @@ use crate::path;
 
 const CONCURRENCY: usize = 16;
 
-/// What becomes of an *orphan*: a result with an input version that is deleted or at another site. It may be derived
-/// from governed data.
+/// What becomes of an *orphan*: a result with an input that is deleted, at another site, or of an unknown version. It
+/// may be derived from governed data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Orphans {
@@ -40,7 +40,7 @@ pub struct Coverage {
     pub volumes: Vec<String>,
     /// Everything that could not be examined or restricted, each with the cause.
     pub problems: Vec<String>,
-    /// The [orphans](Orphans) that were skipped.
+    /// The [orphans](Orphans) that were skipped, and the results whose source or local input is unknown.
     pub warnings: Vec<String>,
 }
 

@@ -261,6 +261,7 @@ impl Releases {
         for (version, dir) in carried_over(&ledger.path, &blobs) {
             origins.add_path(&self.fs, dir, &format!("{}@{version}", ledger.path)).await?;
         }
+        provenance.resolved = origins.resolved(&self.fs).await?;
 
         let staged = Staged::begin(ledger, manifest::encode(&info, &provenance, &[]), &origins).await?;
         let fill = async {

@@ -103,9 +103,12 @@ impl Releases {
             }
 
             draft.provenance.identities = Identities::of(&self.fs, &draft.info).await?;
+            Box::pin(self.add_source(&mut draft.origins, &draft.listing.root, &draft.listing.origin_paths)).await?;
+            // The locations of a run's datasets may hold secrets.
+            draft.origins.locations.retain(|location| draft.provenance.external_inputs.contains(location));
+            draft.provenance.resolved = draft.origins.resolved(&self.fs).await?;
             check_size(&draft.info, &draft.provenance)?;
 
-            Box::pin(self.add_source(&mut draft.origins, &draft.listing.root, &draft.listing.origin_paths)).await?;
             policies::check_copy(&self.fs, &draft.listing.origins, &draft.origins.policies, &draft.path).await?;
             draft.warnings.extend(draft.origins.warning(&self.fs, &draft.path).await?);
 
@@ -237,7 +240,7 @@ impl Releases {
     ///
     /// The origin becomes an input, and so keeps its own pins: two manifests that named one pin could free it early.
     async fn inherit(&self, draft: &mut Draft, origin: &Details) -> Result<()> {
-        let Draft { info, provenance, warnings, .. } = draft;
+        let Draft { info, provenance, origins, warnings, .. } = draft;
         let id = origin.release.id();
         let theirs = origin.annotated().info;
 
@@ -271,6 +274,8 @@ impl Releases {
             add_new(&mut info.tags, tag);
         }
 
+        // Its URIs count only through it.
+        origins.locations.extend(origin.provenance.external_inputs.iter().cloned());
         let given = std::mem::replace(provenance, Provenance { origin: Some(id), ..origin.provenance.clone() });
         for uri in given.external_inputs {
             add_new(&mut provenance.external_inputs, uri);

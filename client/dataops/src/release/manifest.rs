@@ -12,6 +12,7 @@ use super::content::Hasher;
 use super::identity::Identities;
 use super::{Input, Kind, ReleaseId, tree};
 use crate::error::{At, Error, Result};
+use crate::governance::resolved::ResolvedOrigins;
 use crate::path;
 
 /// The name of the manifest in a version's directory.
@@ -86,6 +87,8 @@ pub struct Provenance {
     /// Only the manifest has them: they mean nothing to users.
     #[serde(skip_serializing)]
     pub(crate) identities: Identities,
+    #[serde(skip_serializing)]
+    pub(crate) resolved: Option<ResolvedOrigins>,
 }
 
 /// What MLflow's registry records with a version. A text is empty if it is unknown.
@@ -234,11 +237,15 @@ pub(super) fn encode(info: &Info, provenance: &Provenance, files: &[Entry]) -> V
         provenance: Option<&'a Provenance>,
         #[serde(skip_serializing_if = "Option::is_none")]
         identities: Option<&'a Identities>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        resolved: Option<&'a ResolvedOrigins>,
     }
-    let only_identities = Provenance { identities: provenance.identities.clone(), ..Provenance::default() };
+    let resolved = provenance.resolved.as_ref();
+    let only_identities =
+        Provenance { identities: provenance.identities.clone(), resolved: resolved.cloned(), ..Provenance::default() };
     let identities = Some(&provenance.identities).filter(|identities| !identities.is_empty());
     let provenance = Some(provenance).filter(|provenance| **provenance != only_identities);
-    let description = Description { info, provenance, identities };
+    let description = Description { info, provenance, identities, resolved };
     let mut out = serde_json::to_vec_pretty(&description).expect("the keys are strings");
     out.truncate(out.len() - "\n}".len());
 

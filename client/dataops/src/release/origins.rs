@@ -25,13 +25,13 @@ impl Releases {
         let mut origins = Origins::clone(&self.origins);
         for id in info.dependencies() {
             let dir = join(&id.path, id.version);
-            origins.add_tree(fs, &dir, &id.to_string()).await?;
+            origins.add_identified(fs, &dir, &id.to_string()).await?;
             // It lists the new version among its dependents anyway.
             origins.paths.remove(&dir);
         }
         for input in &info.inputs {
             if let Input::Snapshot { path, .. } = input {
-                origins.add_tree(fs, path, path).await?;
+                origins.add_identified(fs, path, path).await?;
             }
         }
 
@@ -59,6 +59,7 @@ impl Releases {
                     tracking.add_location(&mut origins, uri).await?;
                 }
             }
+            origins.locations.insert(uri.clone());
         }
         Ok(origins)
     }
@@ -87,8 +88,9 @@ impl Releases {
             Source::Local(root) => visible(Box::pin(mount::cluster_path(fs, root)).await)?.flatten(),
             Source::Cluster(root) => Some(root.clone()),
         };
+        let path = top.clone().unwrap_or_default();
         origins.paths.extend(top);
-        origins.add_inodes(fs, inodes, root.shown("").trim_start_matches("weft:")).await
+        origins.add_inodes(fs, inodes, root.shown("").trim_start_matches("weft:"), &path).await
     }
 }
 

@@ -98,7 +98,7 @@ impl Dataset {
         Ok(())
     }
 
-    pub(super) fn location(&self) -> Option<String> {
+    pub(crate) fn location(&self) -> Option<String> {
         let Place { uri, url, path, revision } = serde_json::from_str(&self.source).ok()?;
         match (self.source_type.as_str(), path) {
             ("hugging_face", Some(repository)) => {

@@ -43,6 +43,19 @@ impl Tracking {
     /// Registers a run as a consumer of the inputs that it has inherited from.
     pub(super) async fn register_inputs(&self, run: &Dir, id: RunId, origins: &Origins) -> Result<()> {
         consumers::register(&self.fs, origins, &run.volume, run.attr.ino, &run.path).await?;
+
+        // A policy that becomes strict meanwhile either finds the record, or is found by `apply_new`.
+        if let Some(new) = origins.resolved(&self.fs).await?
+            && !new.origins.is_empty()
+        {
+            let record = |run: &mut Run| {
+                let known = run.resolved.get_or_insert_default();
+                known.origins.extend(new.origins.iter().cloned());
+                known.locations.extend(new.locations.iter().cloned());
+                Ok(())
+            };
+            runs::update(run, id, &record).await?;
+        }
         origins.apply_new(&self.fs, &run.volume, run.attr.ino).await?;
 
         if let Some(warning) = origins.warning(&self.fs, &run.path).await? {

@@ -4,11 +4,10 @@ use futures::future::BoxFuture;
 use weft_client::Flags;
 
 use super::datasets::candidates;
-use super::suffixes::{Match, suffixes};
+use super::suffixes::Match;
 use super::{Dataset, ModelId, Roots, RunId, Tracking};
 use crate::error::{Error, Result, visible};
 use crate::governance::inputs::Origins;
-use crate::governance::name_index::NameIndex;
 use crate::path::{components, join};
 use crate::release::{Ledger, Ref};
 
@@ -50,6 +49,7 @@ impl Tracking {
     /// Adds nothing for a location outside the cluster.
     pub(crate) fn add_location<'a>(&'a self, origins: &'a mut Origins, location: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
+            let given = location;
             let artifact = url_path(location).and_then(|path| path.split_once(ARTIFACTS_ROUTE));
             let location =
                 artifact.map_or_else(|| location.to_string(), |(_, rest)| format!("mlflow-artifacts:/{rest}"));
@@ -58,6 +58,9 @@ impl Tracking {
             }
 
             let resolved = self.add_resolved(origins, &location).await?;
+            if resolved.is_some() {
+                origins.locations.insert(given.into());
+            }
             Box::pin(self.add_by_suffix(origins, &location, resolved)).await
         })
     }
@@ -144,28 +147,8 @@ impl Tracking {
     }
 }
 
-impl Dataset {
-    /// The paths in the cluster that it may stand for: under the default roots, and those that end as its location does,
-    /// in these directories or on the way to them.
-    pub(crate) fn possible_paths_near(&self, dirs: &[String]) -> Vec<Candidate> {
-        let location = self.location().unwrap_or_default();
-        let mut paths = possible_paths(&location, &Roots::default());
-        if self.name.starts_with('/') {
-            paths.extend(possible_paths(&self.name, &Roots::default()));
-        }
-
-        let index = NameIndex::of(dirs);
-        for suffix in suffixes(&location) {
-            paths.extend(
-                index.bases(&suffix).iter().map(|base| Candidate { path: join(base, &suffix), is_guess: true }),
-            );
-        }
-        paths
-    }
-}
-
 /// Most likely first.
-fn possible_paths(location: &str, roots: &Roots) -> Vec<Candidate> {
+pub(crate) fn possible_paths(location: &str, roots: &Roots) -> Vec<Candidate> {
     let mut paths = paths_of(location, roots);
     let decoded = urlencoding::decode(location).unwrap_or(location.into());
     if decoded != location {

@@ -30,6 +30,7 @@ use weft_client::fs::Fs;
 
 pub use self::datasets::Dataset;
 pub use self::experiment::Experiment;
+pub(crate) use self::locations::{Candidate, possible_paths};
 pub use self::logged_model::{LoggedModel, ModelStatus};
 pub use self::metrics::{Metric, Number, Point, Subject};
 pub use self::names::{ExperimentId, ModelId, RunId};
@@ -38,6 +39,7 @@ pub use self::registry::{RegisteredModel, Stage, Version};
 pub use self::run::{Batch, NAME_TAG, NOTE_TAG, PARENT_TAG, Run, Status};
 pub use self::search::{DatasetFilter, Order, Page, Search, View};
 pub(crate) use self::sources::{experiment_of, source_path};
+pub(crate) use self::suffixes::{local_path, suffixes};
 use crate::RevisionCache;
 use crate::error::Result;
 use crate::path;

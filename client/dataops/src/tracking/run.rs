@@ -9,6 +9,7 @@ use super::names::{check_key, check_pairs};
 use super::search::Searchable;
 use super::{Dataset, Metric, Pairs, Point, RunId, footprint};
 use crate::error::{Error, Result};
+use crate::governance::resolved::ResolvedOrigins;
 
 /// The tag that holds a run's name.
 pub const NAME_TAG: &str = "mlflow.runName";
@@ -62,6 +63,9 @@ pub struct Run {
     /// Those for which a governor's search has been asked for instead.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) reported_policies: BTreeSet<String>,
+    /// What its inputs led to when they were logged.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) resolved: Option<ResolvedOrigins>,
     /// The latest point of each metric. In the file, it is a checkpoint of the log up to `log_offset`.
     pub metrics: BTreeMap<String, Point>,
     pub(super) log_offset: u64,
@@ -132,7 +136,8 @@ impl Run {
         let metrics: usize = self.metrics.keys().map(|key| key.len() + 96).sum();
         let datasets: usize = self.datasets.iter().map(Dataset::footprint).sum();
         let models = (self.logged_models.len() + self.model_inputs.len() + self.model_outputs.len()) * 96;
-        1024 + footprint(&self.params) + footprint(&self.tags) + metrics + datasets + models
+        let origins = self.resolved.as_ref().map_or(0, |resolved| resolved.origins.len() * 1024);
+        1024 + footprint(&self.params) + footprint(&self.tags) + metrics + datasets + models + origins
     }
 }
 

@@ -148,7 +148,7 @@ impl Tracking {
 
 /// The relative paths that a location may stand for in some directory, longest first. Only a local path loses
 /// components: a URL must match with its bucket or repository.
-pub(super) fn suffixes(location: &str) -> Vec<String> {
+pub(crate) fn suffixes(location: &str) -> Vec<String> {
     let mut all = suffixes_of(location);
     let decoded = urlencoding::decode(location).unwrap_or(location.into());
     if decoded != location {
@@ -184,7 +184,7 @@ fn suffixes_of(location: &str) -> Vec<String> {
     }
 }
 
-fn local_path(location: &str) -> Option<&str> {
+pub(crate) fn local_path(location: &str) -> Option<&str> {
     match location.split_once(':') {
         Some(("file", path)) => Some(path),
         Some((scheme, _)) if !scheme.contains('/') => None,

@@ -75,7 +75,8 @@ impl From<&Attr> for Birth {
 }
 
 impl Birth {
-    fn parse(text: &str) -> Option<Birth> {
+    /// The reverse of `to_string`.
+    pub fn parse(text: &str) -> Option<Birth> {
         let mut fields = text.splitn(3, '.');
         let ino = Ino(fields.next()?.parse().ok()?);
         let secs = fields.next()?.parse().ok()?;

@@ -1,0 +1,122 @@
+//! Follows the [resolved origins](crate::governance::resolved) of products to where their directories are now.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_client::locate::DirLookup;
+use weft_client::{Ino, site};
+use weft_core::governance::hints::Birth;
+
+use super::{Graph, Key, Node, Source, is_within};
+use crate::error::{Error, Result};
+use crate::governance::resolved::ResolvedOrigin;
+use crate::locate::{Doubt, Route};
+
+/// A recorded directory in one live volume.
+pub(super) struct Place {
+    volume: String,
+    path: String,
+    is_governed: bool,
+}
+
+impl Graph<'_> {
+    /// Fills `places`. Returns a problem for each volume that could not be asked.
+    pub(super) async fn locate_origins(&mut self, volumes: &[site::Volume]) -> Vec<String> {
+        // The birth of its root identifies a volume and its copies, also at another site.
+        let mut by_root = BTreeMap::<Birth, BTreeSet<Ino>>::new();
+        for origin in self.nodes.iter().flat_map(Node::origins) {
+            if let Some(root) = root_of(origin) {
+                by_root.entry(root).or_default().extend(births(origin).map(|dir| dir.ino));
+            }
+        }
+
+        let mut problems = Vec::new();
+        for volume in volumes {
+            if volume.is_live()
+                && !by_root.is_empty()
+                && let Err(error) = self.locate_in(volume, &by_root).await
+            {
+                problems.push(format!("the inputs in volume {} were not examined: {error}", volume.name));
+            }
+        }
+        problems
+    }
+
+    async fn locate_in(&mut self, info: &site::Volume, by_root: &BTreeMap<Birth, BTreeSet<Ino>>) -> Result<()> {
+        let fs = self.fs;
+        let unindexed = || Error::Conflict(Doubt::NotRecorded.to_string());
+        let volume = fs.client().volume_by_id(info.id).await?;
+        let root = volume.find_directories(fs.cred(), &[Ino::ROOT]).await?.ok_or_else(unindexed)?.pop();
+        let Some(DirLookup::Present { born, .. }) = root else { return Ok(()) };
+        let Some(inos) = by_root.get(&Birth { ino: Ino::ROOT, time: born }) else { return Ok(()) };
+
+        let inos: Vec<Ino> = inos.iter().copied().collect();
+        let lookups = volume.find_directories(fs.cred(), &inos).await?.ok_or_else(unindexed)?;
+        let policies = volume.governing(fs.cred(), &inos).await?;
+        for ((ino, lookup), governing) in inos.into_iter().zip(lookups).zip(policies) {
+            let (time, route) = match lookup {
+                DirLookup::Present { born, path } => (born, Route::of(&path)),
+                DirLookup::Absent | DirLookup::NotDirectory => continue,
+                _ => return Err(unindexed()),
+            };
+            let Some(governing) = governing else { continue };
+
+            let path = self.shown(info, &route);
+            let place = Place { volume: info.name.clone(), is_governed: self.governs(&path, &governing), path };
+            self.places.entry(Birth { ino, time }).or_default().push(place);
+        }
+        Ok(())
+    }
+
+    pub(super) fn of_origin(&self, origin: &ResolvedOrigin) -> Vec<Source> {
+        let has_path = !origin.path.is_empty();
+        let name = if has_path { origin.path.clone() } else { format!("{}:/", origin.volume) };
+        let mut is_governed = has_path && self.attached.iter().any(|top| is_within(&origin.path, top));
+        let has_policy_below = has_path && self.attached.iter().any(|top| is_within(top, &origin.path));
+        let mut is_missing = origin.partial || root_of(origin).is_none_or(|root| !self.places.contains_key(&root));
+
+        let mut found = Vec::new();
+        for dir in births(origin) {
+            let products = prefer(self.get(Key::Birth(dir)), |at| self.nodes[*at].volume.name == origin.volume);
+            is_missing |= products.is_empty() && origin.versions.contains(&dir.to_string());
+            found.extend(products.into_iter().map(Source::Node));
+
+            let places: Vec<&Place> = self.places.get(&dir).into_iter().flatten().collect();
+            is_missing |= places.is_empty() && has_policy_below;
+            for place in prefer(places, |place| place.volume == origin.volume) {
+                is_governed |= place.is_governed;
+                if origin.trees.contains(&dir.to_string()) {
+                    found.push(self.of_tree(&place.path));
+                }
+            }
+        }
+
+        if is_governed {
+            found.push(Source::Governed(name));
+        } else if is_missing {
+            found.push(Source::Missing(name));
+        }
+        found
+    }
+}
+
+impl Node {
+    pub(super) fn origins(&self) -> impl Iterator<Item = &ResolvedOrigin> {
+        self.document.provenance.resolved.iter().flat_map(|resolved| &resolved.origins)
+    }
+}
+
+fn births(origin: &ResolvedOrigin) -> impl Iterator<Item = Birth> {
+    origin.directories.iter().filter_map(|text| Birth::parse(text))
+}
+
+fn root_of(origin: &ResolvedOrigin) -> Option<Birth> {
+    births(origin).find(|dir| dir.ino == Ino::ROOT)
+}
+
+/// A clone may have policies of its own, so other copies count only if the recorded one is gone.
+pub(super) fn prefer<T>(mut copies: Vec<T>, is_recorded: impl Fn(&T) -> bool) -> Vec<T> {
+    if copies.iter().any(&is_recorded) {
+        copies.retain(is_recorded);
+    }
+    copies
+}
