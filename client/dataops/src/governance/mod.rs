@@ -13,6 +13,7 @@ pub mod junctions;
 pub mod lifts;
 pub(crate) mod name_index;
 pub mod origins;
+mod other_sites;
 pub mod policies;
 pub mod proposals;
 pub mod requests;

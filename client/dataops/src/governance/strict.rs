@@ -10,7 +10,7 @@ use weft_client::inheritance::Inherited;
 use weft_client::site;
 use weft_core::governance::hints::Birth;
 
-use super::{below, derived};
+use super::{below, derived, other_sites};
 use crate::error::{Error, Result};
 use crate::path;
 
@@ -40,7 +40,7 @@ pub struct Coverage {
     pub volumes: Vec<String>,
     /// Everything that could not be examined or restricted, each with the cause.
     pub problems: Vec<String>,
-    /// The [orphans](Orphans) that were skipped, and the results whose source or local input is unknown.
+    /// The [orphans](Orphans) that were skipped, and the results whose source or local input is unknown, and the other sites whose governors must act.
     pub warnings: Vec<String>,
 }
 
@@ -92,7 +92,12 @@ pub async fn set(
     if changes_mode {
         client.govern(Change::SetStrict { policy: name.into(), is_strict }).await?;
     }
-    if is_strict { cover(fs, name, orphans).await } else { Ok(Coverage::default()) }
+    if !is_strict {
+        return Ok(Coverage::default());
+    }
+
+    let done = cover(fs, name, orphans).await?;
+    other_sites::warn(fs, name, false, done).await
 }
 
 /// False also if the caller sees no such policy.
@@ -108,7 +113,9 @@ pub async fn plan(fs: &Fs, name: &str, attaching: Option<&str>, orphans: Orphans
         None => None,
     };
     let volumes = Box::pin(below::cover(fs, name, true)).await?;
-    Ok(Coverage { volumes, ..derived::find(fs, name, attaching, orphans).await? })
+    let is_attaching = attaching.is_some();
+    let found = derived::find(fs, name, attaching, orphans).await?;
+    other_sites::warn(fs, name, is_attaching, Coverage { volumes, ..found }).await
 }
 
 /// Lets everything that is derived from a policy's data inherit it. It goes on after a problem, and can be repeated.
@@ -173,6 +180,7 @@ pub(super) async fn after_attaching(fs: &Fs, name: &str, orphans: Orphans) -> Re
 
     let done = cover(fs, name, orphans).await?;
     done.check().map_err(|error| Error::Conflict(format!("policy {name} is attached, but {error}")))?;
+    let done = other_sites::warn(fs, name, false, done).await?;
     let covered = done.covered.iter().map(|each| format!("{} now inherits it from {}", each.path, each.input));
     Ok(covered.chain(done.warnings).collect())
 }

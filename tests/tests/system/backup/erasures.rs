@@ -83,7 +83,8 @@ fn erasures_and_inheritance_pass_through_a_mirror_to_its_subscriber() {
     wait_for("the inherited policy", || fails(&there, read_model));
     there.fails(read_model, "denied");
 
-    between.run("weft policy set risk --strict");
+    assert!(hub.shell().run("weft policy set risk --strict --dry-run 2>&1").contains("site relay may have"));
+    assert!(between.run("weft policy set risk --strict 2>&1").contains("site edge may have"));
     hub.shell().run("weft dataset erase /v/loans@1 --reason request");
     wait_for("the erasure", || fails(&between, read) && fails(&there, "weft cat /sites/relay/v/loans/1/rows"));
     between.fails(read, "erased");
