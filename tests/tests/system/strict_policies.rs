@@ -69,7 +69,8 @@ fn covering_follows_a_directory_that_contains_a_result() {
 
     admin.run("weft dataset publish f /gone; weft model publish f /orphan --input /gone@1");
     admin.run("weft dataset retire /gone@1 --force");
-    admin.fails("weft policy set risk --strict", "/orphan@1 stays open");
+    admin.fails("weft policy set risk --no-strict; weft policy set risk --strict", "/orphan@1 stays open");
+    assert!(admin.run("weft cluster status --json || true").contains("derived_data_open"));
     admin.run("weft policy set risk --strict --orphans skip");
     assert!(admin.run("weft policy set risk --strict --orphans restrict").contains("/orphan@1 now inherits"));
     admin.run("weft policy set risk --strict");

@@ -306,8 +306,15 @@ async fn restore(
         "made_strict": withdrawn.strict,
     });
     output::done(json, value, text)?;
+
+    // The cluster also knows the policies that an interrupted run has made strict.
+    let mut due = Vec::new();
+    if backup.cluster.has_users {
+        let uncovered = client.uncovered_policies().await.doing("check the restored strict policies")?;
+        due.extend(uncovered.into_iter().map(|(policy, _)| policy));
+    }
     close(&client).await?;
-    Box::pin(cover(to, &withdrawn.strict)).await
+    Box::pin(cover(to, &due)).await
 }
 
 /// Restricts the restored results that no later backup has.

@@ -374,6 +374,11 @@ impl Context<'_, '_> {
         }
 
         self.take_over(name)?;
+        if is_strict {
+            // The client's search may be interrupted.
+            uncovered::mark(self.out, name)?;
+        }
+
         let mode = if is_strict { "strict" } else { "no longer strict" };
         self.record(tenant, "policy-changed", format!("policy {name}, {mode}"))
     }
