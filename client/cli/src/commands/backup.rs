@@ -23,7 +23,7 @@ const REPAIR_HINT: &str = "put back a copy of it. Or delete it and run `weft bac
 
 const AFTER_AMENDMENT: &str = "\
 other access keys work as before; each user needs a new credential: weft user renew NAME --out FILE, or weft login
-groups, roles, and the rules and paths of policies are those of the restored backup, and mirrors are paused
+the rules and paths of policies are those of the restored backup, and mirrors are paused
 repeat the erasures and revocations that came after the newest backup";
 
 /// Runs a `weft backup` subcommand.
@@ -292,6 +292,7 @@ async fn restore(
         text += &format!("\napplied the erasures and revocations of the later backup {}", by.join(", "));
         text.extend(withdrawn.versions.iter().map(|version| format!("\n  erased: {}", version.escape_debug())));
         text.extend(withdrawn.users.iter().map(|user| format!("\n  revoked: user {user}")));
+        text.extend(withdrawn.memberships.iter().map(|user| format!("\n  changed groups or roles: user {user}")));
         text.extend(withdrawn.strict.iter().map(|policy| format!("\n  made strict: policy {policy}")));
         text += &format!("\n  revoked access keys: {}; revoked grants: {}", withdrawn.keys, withdrawn.grants);
     }
@@ -305,6 +306,7 @@ async fn restore(
         "skipped": skipped,
         "erased": withdrawn.versions,
         "revoked_users": withdrawn.users,
+        "changed_users": withdrawn.memberships,
         "revoked_keys": withdrawn.keys,
         "revoked_grants": withdrawn.grants,
         "made_strict": withdrawn.strict,

@@ -58,9 +58,24 @@ impl Expr {
         self.0.facts(user, &mut facts);
         if facts.is_empty() { "is not matched by an empty expression".into() } else { facts.join(" and ") }
     }
+
+    /// Its groups and roles, as `g:NAME` and `r:NAME`, each with whether it is negated.
+    pub(crate) fn literals(&self) -> Vec<(String, bool)> {
+        self.0.literals(false)
+    }
 }
 
 impl Node {
+    fn literals(&self, is_negated: bool) -> Vec<(String, bool)> {
+        match self {
+            Node::Public | Node::User(_) => Vec::new(),
+            Node::Group(name) => vec![(format!("g:{name}"), is_negated)],
+            Node::Role(name) => vec![(format!("r:{name}"), is_negated)],
+            Node::Not(inner) => inner.literals(!is_negated),
+            Node::All(terms) | Node::Any(terms) => terms.iter().flat_map(|term| term.literals(is_negated)).collect(),
+        }
+    }
+
     fn matches(&self, user: &Principal) -> bool {
         match self {
             Node::Public => true,

@@ -2,17 +2,18 @@
 //!
 //! Each function fails if a record cannot be read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
 use super::adopt::FIRST_ADMIN;
 use crate::access::guard::split;
+use crate::access::principal::ADMIN;
 use crate::governance::erasures::Erasure;
 use crate::governance::hints::Birth;
 use crate::governance::requests::{AccessRequest, RequestState};
-use crate::governance::{strict, uncovered};
+use crate::governance::{Expr, GOVERNANCE, strict, uncovered};
 use crate::ids::{PrincipalId, SpaceId, TenantId};
 use crate::namespace::labels::Guard;
 use crate::namespace::records;
@@ -31,6 +32,8 @@ pub struct Withdrawn {
     pub versions: Vec<String>,
     /// The names of the revoked users.
     pub users: Vec<String>,
+    /// The names of the users whose groups or roles have changed.
+    pub memberships: BTreeSet<String>,
     /// The number of revoked access keys.
     pub keys: u64,
     /// The number of revoked grants.
@@ -86,7 +89,47 @@ impl LaterState {
         self.update_accounts(out)?;
         self.revoke_keys(out, withdrawn)?;
         self.revoke_grants(out, withdrawn)?;
-        self.make_strict(out, withdrawn)
+        self.make_strict(out, withdrawn)?;
+        self.narrow_memberships(out, withdrawn)
+    }
+
+    /// Repeats the changes of groups and roles that take access away.
+    fn narrow_memberships(&self, out: &mut Overlay<'_>, withdrawn: &mut Withdrawn) -> Result<(), ViewError> {
+        let before = governance::rules(out)?;
+        let mut rules = before.clone();
+        let expressions = before.policies.iter().flat_map(|policy| [&policy.read, &policy.write, &policy.approvers]);
+        let mut literals: BTreeSet<(String, bool)> = expressions.flat_map(Expr::literals).collect();
+        literals.extend([ADMIN, GOVERNANCE].map(|role| (format!("r:{role}"), false)));
+
+        for mut user in trust::users(out)? {
+            let own = &mut user.principal;
+            let id = own.id;
+            let Some(User { principal: later, .. }) = access_keys::user(&self.0, id)? else { continue };
+            // Another branch of the history may have given the id to another user.
+            if user.revoked || later.name != own.name {
+                continue;
+            }
+
+            let groups = narrowed('g', &own.groups, &later.groups, &literals);
+            let roles = narrowed('r', &own.roles, &later.roles, &literals);
+            if groups == own.groups && roles == own.roles {
+                continue;
+            }
+
+            if let Some(membership) = rules.users.iter_mut().find(|membership| membership.user == id) {
+                membership.groups.clone_from(&groups);
+                membership.roles.clone_from(&roles);
+            }
+            own.groups = groups;
+            own.roles = roles;
+            withdrawn.memberships.insert(later.name);
+            out.put(keys::site_user(id), codec::encode(&user));
+        }
+
+        if rules != before {
+            out.put(keys::site_rules(), codec::encode(&rules));
+        }
+        Ok(())
     }
 
     /// Each needs a search: the later state knows nothing of the results that were deleted before it became strict.
@@ -207,6 +250,17 @@ pub fn restrict(out: &mut Overlay<'_>, space: SpaceId, list: &[(Birth, Restricti
     Ok(())
 }
 
+/// The intersection of two lists of groups or roles. But a name that a policy negates takes access away: it is added,
+/// and stays unless it also gives access.
+fn narrowed(kind: char, earlier: &[String], later: &[String], literals: &BTreeSet<(String, bool)>) -> Vec<String> {
+    let admits = |name: &str| literals.contains(&(format!("{kind}:{name}"), false));
+    let excludes = |name: &str| literals.contains(&(format!("{kind}:{name}"), true));
+
+    let kept = earlier.iter().filter(|&name| later.contains(name) || (excludes(name) && !admits(name)));
+    let added = later.iter().filter(|&name| !earlier.contains(name) && excludes(name));
+    kept.chain(added).cloned().collect()
+}
+
 fn is_revoked(view: &dyn View, id: PrincipalId) -> Result<bool, ViewError> {
     Ok(matches!(access_keys::user(view, id)?, Some(User { revoked: true, .. })))
 }
@@ -233,6 +287,15 @@ mod tests {
         LaterState::read(&later).unwrap().revoke(&mut out, &mut Withdrawn::default()).unwrap();
         assert_eq!(governance::rules(&out).unwrap(), rules);
         assert_eq!(uncovered::list(&out).unwrap(), [("risk".to_string(), 1)]);
+    }
+
+    #[test]
+    fn only_the_changes_of_groups_that_take_access_away_are_repeated() {
+        let expr: Expr = "(g:risk | g:audit) & !(g:temps | g:leavers)".parse().unwrap();
+        let literals: BTreeSet<_> = expr.literals().into_iter().collect();
+        let earlier = ["staff", "risk", "temps"].map(String::from);
+        let later = ["staff", "audit", "leavers"].map(String::from);
+        assert_eq!(narrowed('g', &earlier, &later, &literals), ["staff", "temps", "leavers"]);
     }
 
     #[test]

@@ -22,7 +22,9 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
     let revoked = key();
     let kept = key();
 
+    shell.run("weft user set ann --role admin");
     let older = back_up();
+    shell.run("weft user set ann --role intern");
     shell.run("weft dataset erase /v/loans@1 --reason request; weft user revoke bob; weft access revoke 1");
     shell.run(&format!("weft key revoke {revoked}; weft policy set risk --strict"));
     back_up();
