@@ -5,10 +5,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_core::access::guard::Target;
 use weft_core::entry::{Command, Cred};
+use weft_core::governance::Change;
 use weft_core::governance::hints::Birth;
 use weft_core::ids::{Ino, VolumeId};
 use weft_core::level::FeatureLevel;
-use weft_core::namespace::restrictions::{self, Inherited, Restriction};
+use weft_core::namespace::restrictions::{self, Inherited, Restriction, RestrictionSummary};
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_core::view::{View, ViewError};
@@ -65,6 +66,7 @@ impl Request<'_> {
         let details: Vec<_> =
             inherited.iter().map(|each| format!("policy {} from {}", each.policy, each.input)).collect();
 
+        Box::pin(self.mark_if_not_strict(group, &inherited)).await?;
         let list = vec![(birth, Restriction::inheriting(inherited))];
         if group.read_local(|view| is_new(view, self.volume, &list))? {
             self.await_map().await;
@@ -76,6 +78,23 @@ impl Request<'_> {
         let target = Target { epoch: None, ino: dir, name: None };
         if is_new && let Some(event) = self.event(group, &target, "policy-inherited", details.join(", ")) {
             self.enforcer.reporter.push(event);
+        }
+        Ok(())
+    }
+
+    /// Tells the system group when a space first inherits a policy that is not strict, so that deleting the policy
+    /// reserves its name.
+    async fn mark_if_not_strict(&self, group: &Group, inherited: &[Inherited]) -> Result<(), Refusal> {
+        group.level()?.require(FeatureLevel::REFERENCES)?;
+        let known = group.read_local(|view| match restrictions::space_of(view, self.volume)? {
+            Some(space) => RestrictionSummary::of(view, space).map(|summary| summary.policies),
+            None => Ok(Vec::new()),
+        })?;
+
+        for Inherited { policy, .. } in inherited {
+            if !self.strict.contains(policy) && !known.contains(policy) {
+                self.enforcer.reporter.change(Change::MarkUncovered { policy: policy.clone() }).await?;
+            }
         }
         Ok(())
     }

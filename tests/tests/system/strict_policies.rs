@@ -50,6 +50,8 @@ fn a_denied_governor_covers_what_exists_and_an_approver_lifts_it() {
     admin.run("weft tenant create lab");
     let lena = user(&admin, "lena", "--tenant lab --role governance");
     lena.fails("weft policy create risk --read p --write p", "choose another name");
+    maria.run("weft policy create plain --read p --write p; weft policy delete plain");
+    lena.run("weft policy create plain --read p --write p");
     maria.run("weft policy lift risk /r@1 --reason over");
     olga.run("weft cat /r/1/f");
 }

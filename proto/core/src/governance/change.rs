@@ -550,7 +550,10 @@ impl Context<'_, '_> {
                     "this site has another policy {name}, which applies in place of {site}'s"
                 )));
             }
-            Err(at) => self.rules.policies.insert(at, policy.clone()),
+            Err(at) => {
+                strict::check_may_follow(self, name, policy.tenant)?;
+                self.rules.policies.insert(at, policy.clone());
+            }
         }
 
         self.out.put(keys::site_taken_policy(name), codec::encode(&site.to_string()));
