@@ -18,6 +18,13 @@ impl Request<'_> {
         let by = self.user.id;
         let dir = lift.dir;
 
+        // The approver has seen only the clone, whose path and contents may differ from the original's.
+        if !is_lifted {
+            self.await_map().await;
+            let map = self.enforcer.map.get();
+            group.read_local(|view| self.judging(view, cred, |judge| judge.check_unshared(&map.volumes, dir)))??;
+        }
+
         if ask.is_request {
             reporter.change_from(&self.origin, Change::RequestLift { by, lift: Box::new(lift) }).await?;
         } else {

@@ -76,6 +76,11 @@ fn covering_follows_a_directory_that_contains_a_result() {
     admin.run("weft policy set risk --strict --orphans skip");
     assert!(admin.run("weft policy set risk --strict --orphans restrict").contains("/orphan@1 now inherits"));
     admin.run("weft policy set risk --strict");
+
+    admin.run("weft snapshot create v@s; weft volume clone v@s c");
+    admin.fails("weft policy lift risk /c/all/m@1 --reason test", "its original in volume v");
+    admin.fails("weft policy lift risk /c/all/m@1 --reason test --request", "its original in volume v");
+    admin.run("weft policy lift risk /v/all/m@1 --reason cleared");
 }
 
 #[test]

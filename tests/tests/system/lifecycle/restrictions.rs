@@ -22,10 +22,10 @@ impl Model {
 }
 
 impl Chooser<'_> {
-    /// It may repeat an earlier lift. A reader is no approver.
+    /// It may repeat an earlier lift. A reader is no approver. A clone would refuse a version of its origin.
     pub(super) fn lift(&mut self) -> Option<Step> {
         let (version, number) = self.version(MODELS)?;
-        if !self.model.facts.inheriting.contains(&number) {
+        if self.volume != MAIN || !self.model.facts.inheriting.contains(&number) {
             return None;
         }
 

@@ -79,7 +79,8 @@ impl<'a> Judge<'a> {
         self.require(&place, Right::Write).map(|()| birth)
     }
 
-    /// Refuses a directory that a clone shares with an earlier volume of its space, where a restriction would hold too.
+    /// Refuses a directory that a clone shares with an earlier volume of its space, where a restriction or a lift would
+    /// hold too.
     ///
     /// # Errors
     /// The store failed.
@@ -94,8 +95,8 @@ impl<'a> Judge<'a> {
             let Ok(layers) = split(seen(self.view, earlier.id, cloned_at))? else { continue };
             if records::inode_if(&layers, earlier.id, dir.ino)?.is_some_and(|inode| inode.btime == dir.time) {
                 let why = format!(
-                    "a cloned directory cannot inherit a policy, which would also close its original in volume {}: \
-                     use the original, or a new run or directory",
+                    "a cloned directory shares its inherited policies and lifts with its original in volume {}: \
+                     use the original, or a new run or version",
                     earlier.name
                 );
                 return Ok(Err(Refusal::Invalid { why }));
