@@ -16,10 +16,19 @@ const MOUNT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// For a volume that has just been attached.
 pub(crate) async fn warn_of_junction(client: &Client, at: Option<&ClusterPath>) {
     let Some(at) = at else { return };
-    let fs = Fs::new(client.clone(), system::cred());
-    if let Ok(Some(warning)) = Box::pin(below::warning(&fs, &at.to_string())).await {
-        output::note(format!("warning: {warning}"));
+    if !client.is_authenticated() {
+        return;
     }
+
+    let fs = Fs::new(client.clone(), system::cred());
+    let warning = match Box::pin(below::warning(&fs, &at.to_string())).await {
+        Ok(None) => return,
+        Ok(Some(warning)) => warning,
+        Err(error) => {
+            format!("the policies above {at} could not be checked, and only strict ones govern the volume: {error}")
+        }
+    };
+    output::note(format!("warning: {warning}"));
 }
 
 pub(crate) async fn warn_of_shared_mount(client: &Client) {
