@@ -332,7 +332,7 @@ async fn cover(to: &ConnectArgs, policies: &[String]) -> Result<(), Failure> {
     let fs = connect_fs(to).await?;
     let mut result = Ok(());
     for policy in policies {
-        let coverage = strict::cover(&fs, policy).await;
+        let coverage = strict::cover(&fs, policy, strict::Orphans::default()).await;
         for warning in coverage.iter().flat_map(|coverage| &coverage.warnings) {
             output::warning(&Failure::new(warning.escape_debug().to_string()));
         }

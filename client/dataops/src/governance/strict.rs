@@ -124,7 +124,7 @@ pub fn cover<'a>(fs: &'a Fs, name: &'a str, orphans: Orphans) -> BoxFuture<'a, R
         let uncovered = fs.client().uncovered_policies().await?;
         let due = uncovered.into_iter().find(|(policy, _)| policy == name);
 
-        let done = restrict_derived(fs, name).await?;
+        let done = restrict_derived(fs, name, orphans).await?;
         if let Some((policy, events)) = due
             && done.problems.is_empty()
         {
@@ -134,7 +134,7 @@ pub fn cover<'a>(fs: &'a Fs, name: &'a str, orphans: Orphans) -> BoxFuture<'a, R
     })
 }
 
-fn restrict_derived<'a>(fs: &'a Fs, name: &'a str) -> BoxFuture<'a, Result<Coverage>> {
+fn restrict_derived<'a>(fs: &'a Fs, name: &'a str, orphans: Orphans) -> BoxFuture<'a, Result<Coverage>> {
     Box::pin(async move {
         let mut done = Coverage::default();
         match below::cover(fs, name, false).await {
