@@ -66,7 +66,7 @@ impl Request<'_> {
         let details: Vec<_> =
             inherited.iter().map(|each| format!("policy {} from {}", each.policy, each.input)).collect();
 
-        Box::pin(self.mark_if_not_strict(group, &inherited)).await?;
+        Box::pin(self.note_if_not_strict(group, &inherited)).await?;
         let list = vec![(birth, Restriction::inheriting(inherited))];
         if group.read_local(|view| is_new(view, self.volume, &list))? {
             self.await_map().await;
@@ -84,7 +84,7 @@ impl Request<'_> {
 
     /// Tells the system group when a space first inherits a policy that is not strict, so that deleting the policy
     /// reserves its name.
-    async fn mark_if_not_strict(&self, group: &Group, inherited: &[Inherited]) -> Result<(), Refusal> {
+    async fn note_if_not_strict(&self, group: &Group, inherited: &[Inherited]) -> Result<(), Refusal> {
         group.level()?.require(FeatureLevel::REFERENCES)?;
         let known = group.read_local(|view| match restrictions::space_of(view, self.volume)? {
             Some(space) => RestrictionSummary::of(view, space).map(|summary| summary.policies),
@@ -93,7 +93,10 @@ impl Request<'_> {
 
         for Inherited { policy, .. } in inherited {
             if !self.strict.contains(policy) && !known.contains(policy) {
-                self.enforcer.reporter.change(Change::MarkUncovered { policy: policy.clone() }).await?;
+                self.enforcer
+                    .reporter
+                    .change(Change::NoteInherited { volume: self.volume, policy: policy.clone() })
+                    .await?;
             }
         }
         Ok(())

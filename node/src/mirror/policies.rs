@@ -10,6 +10,7 @@ use weft_core::ids::VolumeId;
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::frame::{MirrorResponse, Offered};
 use weft_core::mirror::restrictions::{attached_late, check_unrestricted};
+use weft_core::namespace::restrictions::{RestrictionSummary, space_of};
 use weft_core::refusal::Refusal;
 use weft_core::site::{ClusterMap, Volume};
 
@@ -113,6 +114,30 @@ impl Mirrors {
         for policy in policies {
             let change = Change::MarkUncovered { policy: policy.clone() };
             Box::pin(ask_as_node(&self.site, GovernAsk::Change(change))).await?;
+        }
+        Ok(())
+    }
+
+    /// Reserves the names of policies before a mirror first inherits them.
+    pub(super) async fn note_inherited(
+        &self,
+        group: &Group,
+        volume: VolumeId,
+        mut policies: BTreeSet<String>,
+    ) -> Result<(), Refusal> {
+        let Some(key_store) = &self.site.key_store else { return Ok(()) };
+        let known = group.read_local(|view| match space_of(view, volume)? {
+            Some(space) => RestrictionSummary::of(view, space).map(|summary| summary.policies),
+            None => Ok(Vec::new()),
+        })?;
+        policies.retain(|policy| !known.contains(policy));
+
+        for policy in policies {
+            let is_shared = self.map.get().volume(volume).is_some_and(|volume| volume.tenant.0 == 0);
+            if is_shared && key_store.rules.get().policy(&policy).is_some_and(|own| own.tenant.0 != 0) {
+                tracing::warn!(%volume, %policy, "a tenant's policy decides on the results in a shared mirror");
+            }
+            Box::pin(ask_as_node(&self.site, GovernAsk::Change(Change::NoteInherited { volume, policy }))).await?;
         }
         Ok(())
     }

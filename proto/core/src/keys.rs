@@ -239,7 +239,7 @@ pub(crate) fn site_strict_policies() -> Bytes {
     Key::of(SITE).u8(179).done()
 }
 
-/// The tenant of the last policy of this name that was deleted.
+/// The tenant for which the name of a deleted or undefined policy is reserved.
 pub(crate) fn site_deleted_policy(name: &str) -> Bytes {
     Key::of(SITE).u8(179).name(name.as_bytes()).done()
 }

@@ -294,7 +294,11 @@ impl SiteCommand {
             }
             SiteCommand::Storage(command) if command.needs_handover() => FeatureLevel::HANDOVER,
             SiteCommand::Govern {
-                change: Change::FollowPolicy { .. } | Change::MarkUncovered { .. } | Change::MarkCovered { .. },
+                change:
+                    Change::FollowPolicy { .. }
+                    | Change::MarkUncovered { .. }
+                    | Change::MarkCovered { .. }
+                    | Change::NoteInherited { .. },
                 ..
             } => FeatureLevel::REFERENCES,
             SiteCommand::Storage(_) | SiteCommand::Govern { change: Change::TakePolicy { .. }, .. } => {

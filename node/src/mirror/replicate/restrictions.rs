@@ -41,6 +41,12 @@ impl Replicator {
                 None => return Ok(()),
             };
 
+            let mut policies = BTreeSet::new();
+            for (_, restriction) in &list {
+                policies.extend(restriction.inherited.iter().map(|each| each.policy.clone()));
+            }
+            self.mirrors.note_inherited(&self.group, volume, policies).await?;
+
             let mut late = BTreeSet::new();
             for batch in list.chunks(MAX_BATCH) {
                 restrict(&self.group, volume, batch.to_vec()).await?;

@@ -73,6 +73,7 @@ code_enum!(Change {
     140 => FollowPolicy { volume, site, policy, is_strict, is_attached },
     141 => MarkUncovered { policy },
     142 => MarkCovered { policy, events },
+    155 => NoteInherited { volume, policy },
     70 => SignIn { by, person },
     71 => Readmit { name },
     80 => HoldPin { space, pin, holder },

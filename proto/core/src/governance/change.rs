@@ -109,6 +109,8 @@ pub enum Change {
     TrimAuditArchive { accesses: u64 },
     /// Approves a proposal for good, and leaves it pending until `DecideProposal`. Needs feature level 12.
     ApproveProposal { id: u64 },
+    /// Notes that a volume inherits a policy, so that no other tenant takes its name. Nodes only; needs feature level 12.
+    NoteInherited { volume: VolumeId, policy: String },
 }
 
 impl Change {
@@ -265,6 +267,10 @@ pub(crate) fn apply_from(
             protection::merge(&mut cx, *volume, *token, protections)?
         }
         Change::TakePolicy { volume, site, policy } => cx.take_policy(*volume, site, policy)?,
+        Change::NoteInherited { volume, policy } => {
+            let is_shared = records::volume(cx.out, *volume)?.is_none_or(|volume| volume.tenant.0 == 0);
+            strict::note_inherited(&mut cx, policy, is_shared)?;
+        }
         Change::Erased(erasure) => erasures::store(cx.out, erasure)?,
     }
     if cx.rules != before {

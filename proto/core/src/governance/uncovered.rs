@@ -30,6 +30,11 @@ pub(crate) fn mark(out: &mut Overlay<'_>, policy: &str) -> Result<(), ViewError>
     Ok(())
 }
 
+/// Gives a policy a record, without an event.
+pub(super) fn register(out: &mut Overlay<'_>, policy: &str) -> Result<(), ViewError> {
+    clear(out, policy, 0)
+}
+
 pub(super) fn clear(out: &mut Overlay<'_>, policy: &str, up_to: u64) -> Result<(), ViewError> {
     let (events, searched) = counts(out, policy)?;
     out.put(keys::site_uncovered(policy), codec::encode(&(events, searched.max(up_to.min(events)))));
