@@ -16,6 +16,7 @@ use crate::path;
 
 const PAGE: u32 = 1024;
 const MAX_DIRECTORIES: usize = 10_000;
+const MOUNT_TABLE: &str = "/proc/self/mounts";
 
 /// What a mount says about one of its files.
 struct Mounted {
@@ -71,6 +72,33 @@ pub(crate) async fn inodes(fs: &Fs, files: Vec<PathBuf>) -> Result<Vec<(Volume, 
         }
     }
     Ok(found)
+}
+
+/// The Weft mount points below a local directory.
+pub(crate) async fn points_below(dir: &Path) -> Result<Vec<PathBuf>> {
+    let dir = dir.to_path_buf();
+    blocking(move || {
+        let dir = dir.canonicalize().at(dir.as_path())?;
+        match std::fs::read(MOUNT_TABLE) {
+            Ok(table) => Ok(parse_points(&String::from_utf8_lossy(&table), &dir)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+            Err(source) => Err(Error::Local { path: MOUNT_TABLE.into(), source }),
+        }
+    })
+    .await
+}
+
+/// Each line is `SOURCE POINT TYPE ...`, with octal escapes.
+fn parse_points(table: &str, dir: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for line in table.lines() {
+        let fields: Vec<&str> = line.split(' ').collect();
+        let [_, point, "fuse.weft", ..] = fields[..] else { continue };
+        let point = point.replace(r"\040", " ").replace(r"\011", "\t").replace(r"\012", "\n").replace(r"\134", "\\");
+        found.push(PathBuf::from(point));
+    }
+    found.retain(|point| point.parent().is_some_and(|parent| parent.starts_with(dir)));
+    found
 }
 
 /// The relative paths of a local input and of the readable directories below it, and whether those are all.
@@ -189,5 +217,16 @@ async fn name_in(fs: &Fs, volume: &Volume, parent: Ino, child: Ino) -> Result<St
             return Err(Error::NotFound("the mounted directory has been removed".into()));
         }
         after = page.entries.last().map(|last| last.name.clone());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_weft_mounts_below_a_directory_count() {
+        let table = "w /a fuse.weft rw\nw /a/b\\040c fuse.weft rw\nw /ab/c fuse.weft rw\nt /a/d tmpfs rw\n";
+        assert_eq!(parse_points(table, Path::new("/a")), [PathBuf::from("/a/b c")]);
     }
 }

@@ -1,5 +1,6 @@
 //! Finds the inodes whose strict policies a new version inherits: those of its inputs, and of its source.
 
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -46,22 +47,37 @@ impl Releases {
                 tracking.add_location(&mut origins, uri).await?;
                 continue;
             };
-            match visible(mount::cluster_path(fs, &local).await)? {
-                Some(Some(path)) => origins.add_tree(fs, &path, &path).await?,
-                Some(None) => _ = tracking.add_resolved(&mut origins, uri).await?,
-                // It is on a mount, but has no path in this cluster.
-                None => {
-                    let (dirs, is_complete) = mount::directories(&local).await?;
-                    if !is_complete {
-                        origins.add_doubt(format!("only a part of {uri} was searched for strict policies"));
-                    }
-                    Box::pin(self.add_source(&mut origins, &Source::Local(local), &dirs)).await?;
-                    tracking.add_location(&mut origins, uri).await?;
+            let points = mount::points_below(&local).await?;
+            Box::pin(self.add_local(&mut origins, &tracking, local, uri)).await?;
+            for point in points {
+                let below = format!("file://{}", point.display());
+                match tokio::fs::metadata(&point).await {
+                    Ok(_) => Box::pin(self.add_local(&mut origins, &tracking, point, &below)).await?,
+                    // Another user's private mount.
+                    Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
+                    Err(error) => origins.add_doubt(format!("{below} was not searched for strict policies: {error}")),
                 }
             }
             origins.locations.insert(uri.clone());
         }
         Ok(origins)
+    }
+
+    async fn add_local(&self, origins: &mut Origins, tracking: &Tracking, local: PathBuf, uri: &str) -> Result<()> {
+        let mounted = visible(mount::cluster_path(&self.fs, &local).await)?;
+        match mounted {
+            Some(Some(path)) => origins.add_tree(&self.fs, &path, &path).await,
+            Some(None) => tracking.add_resolved(origins, uri).await.map(drop),
+            // It is on a mount, but has no path in this cluster.
+            None => {
+                let (dirs, is_complete) = mount::directories(&local).await?;
+                if !is_complete {
+                    origins.add_doubt(format!("only a part of {uri} was searched for strict policies"));
+                }
+                Box::pin(self.add_source(origins, &Source::Local(local), &dirs)).await?;
+                tracking.add_location(origins, uri).await
+            }
+        }
     }
 
     /// Adds entries of a source, by their relative paths. Each may be in another volume, snapshot or mount.
