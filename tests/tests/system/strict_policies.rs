@@ -51,7 +51,8 @@ fn a_denied_governor_covers_what_exists_and_an_approver_lifts_it() {
     let lena = user(&admin, "lena", "--tenant lab --role governance");
     lena.fails("weft policy create risk --read p --write p", "choose another name");
     maria.run("weft policy create plain --read p --write p; weft policy delete plain");
-    lena.run("weft policy create plain --read p --write p");
+    lena.run("weft policy create plain --read p --write p --strict");
+    assert!(!admin.run("weft cluster status --json || true").contains("derived_data_open"));
     maria.run("weft policy lift risk /r@1 --reason over");
     olga.run("weft cat /r/1/f");
 }
@@ -96,10 +97,11 @@ fn covering_follows_what_sources_and_aliases_led_to_at_publication() {
         weft model publish f /clean --input models:/m@a; weft model publish f /uri --input s3://models/m/@b/f
         weft model publish weft:/models/m/2/f /part; weft dataset publish weft:/v/new /moved
         weft model publish f /mounted --input file:///no-such-mount/rows.csv
+        weft model publish f /hidden --input s3://eu/rows.csv; weft mkdir /eu; weft put f /eu/rows.csv
         weft model alias /models/m a 2; weft model alias /models/m b 1; weft mv /v/new /v/renamed
         weft policy set risk --strict; weft policy attach risk /v/renamed",
     );
-    for path in ["/uri", "/part", "/moved", "/mounted"] {
+    for path in ["/uri", "/part", "/moved", "/mounted", "/hidden"] {
         olga.fails(&format!("weft cat {path}/1/f"), "denied");
     }
     olga.run("weft cat /clean/1/f; weft policy lift risk /models/m@2 --reason cleared");

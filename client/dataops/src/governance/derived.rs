@@ -110,10 +110,7 @@ pub(super) fn find<'a>(
         attached.extend(attaching);
         // A mirror may bring results without the data that they inherit from.
         // A detached policy still passes on from the directories that have inherited it.
-        if attached.is_empty()
-            && Box::pin(super::strict::check_not_inherited(fs, policy)).await.is_ok()
-            && (!problems.is_empty() || check_not_inherited(fs, policy).await.is_ok())
-        {
+        if attached.is_empty() && (!problems.is_empty() || Box::pin(check_not_inherited(fs, policy)).await.is_ok()) {
             return Ok(Coverage { problems, ..Coverage::default() });
         }
 
@@ -249,7 +246,7 @@ impl Graph<'_> {
         }
         if !self.governs(&node.path, &node.product.governing) {
             for location in &all {
-                found.extend(Box::pin(self.of_namesakes(location)).await.unwrap_or_else(unknown));
+                found.extend(Box::pin(self.of_namesakes(node, location)).await.unwrap_or_else(unknown));
             }
         }
 

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use super::{Graph, Key, Node, Source, ledger_of};
+use super::{Graph, Key, Node, Source, is_within, ledger_of};
 use crate::error::{Error, Result};
 use crate::governance::name_index::NameIndex;
 use crate::path::{components, join};
@@ -34,12 +34,19 @@ impl Graph<'_> {
         found
     }
 
-    /// As when an input is logged: the first path that exists counts, or else all matches of the longest suffix.
+    /// As when an input is logged: all matches of a URI count, and the longest ones of a local path.
     pub(super) async fn of_location(&self, location: &str) -> Result<Vec<Source>> {
+        let is_local = local_path(location).is_some();
         let mut found = Vec::new();
+        let mut best = 0;
         for Candidate { path, is_guess } in possible_paths(location, &Roots::default()) {
             match self.of_existing(&path, is_guess).await {
-                Ok(Some(sources)) => return Ok([found, sources].concat()),
+                Ok(Some(sources)) if is_local && !is_guess => return Ok(sources),
+                Ok(Some(sources)) => {
+                    found.extend(sources);
+                    best = components(&path).count();
+                    break;
+                }
                 Ok(None) if is_guess => {}
                 Err(error) if !error.is_denied() => return Err(error),
                 Ok(None) | Err(_) => found.extend(self.of_path(&path).await),
@@ -47,27 +54,48 @@ impl Graph<'_> {
         }
 
         for suffix in suffixes(location) {
+            let length = components(&suffix).count();
+            if is_local && length < best {
+                break;
+            }
             let matches = self.of_suffix(&suffix).await?;
             if !matches.is_empty() {
-                return Ok([found, matches].concat());
+                best = length;
             }
+            found.extend(matches);
         }
 
-        if local_path(location).is_some() {
+        if is_local && best == 0 {
             found.push(Source::Uncertain(location.into()));
         }
         Ok(found)
     }
 
     /// A location that led to open data may have meant governed data with the same suffix.
-    pub(super) async fn of_namesakes(&self, location: &str) -> Result<Vec<Source>> {
+    pub(super) async fn of_namesakes(&self, node: &Node, location: &str) -> Result<Vec<Source>> {
         for suffix in suffixes(location) {
             let matches = self.of_suffix(&suffix).await?;
-            if let Some(Source::Governed(path)) = matches.iter().find(|each| matches!(each, Source::Governed(_))) {
+            if let Some(path) = matches.iter().find_map(|source| self.governed_namesake(node, source)) {
                 return Ok(vec![Source::Uncertain(format!("perhaps {path}"))]);
             }
         }
         Ok(Vec::new())
+    }
+
+    fn governed_namesake(&self, node: &Node, source: &Source) -> Option<String> {
+        let candidates = match source {
+            Source::Governed(path) => return Some(path.clone()),
+            Source::Possible(at) => vec![*at],
+            Source::Tree(dir) => self.get(Key::Ledger(dir.clone())),
+            _ => return None,
+        };
+        let mut versions = candidates.into_iter().map(|at| &self.nodes[at]);
+        let version = versions.find(|each| self.governs(&each.path, &each.product.governing))?;
+
+        // In the ledger that it led to, the version behind an alias or stage is known.
+        let ledger = ledger_of(&version.path);
+        let is_known = node.origins().any(|origin| is_within(&origin.path, &ledger));
+        (!is_known).then(|| version.name())
     }
 
     async fn of_suffix(&self, suffix: &str) -> Result<Vec<Source>> {
