@@ -61,8 +61,14 @@ async fn create(fs: &Fs, form: &NewPolicy) -> weft_dataops::Result<String> {
         audit_only: Some(false),
     };
 
-    strict::set(fs, name, true, update, form.strict.then_some(true), strict::Orphans::Fail).await?.check()?;
-    Ok(format!("Policy {name} was created."))
+    let coverage = strict::set(fs, name, true, update, form.strict.then_some(true), strict::Orphans::Fail).await?;
+    let mut notice = vec![format!("Policy {name} was created.")];
+    notice.extend(coverage.warnings.iter().map(|warning| format!("Warning: {warning}.")));
+    if let Err(error) = coverage.check() {
+        notice.push(format!("Run `weft policy set {name} --strict`, since {error}"));
+        return Err(weft_dataops::Error::Conflict(notice.join(" ")));
+    }
+    Ok(notice.join(" "))
 }
 
 fn expression(text: &str) -> weft_dataops::Result<Expr> {
