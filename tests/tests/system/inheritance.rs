@@ -51,6 +51,10 @@ fn versions_inherit_by_any_spelling_and_their_path_still_works_for_a_denied_user
     assert!(said.contains("may also be /v/risk/loans/1/f") && said.contains("unlisted/1 was not found"), "{said}");
     intern.run("weft cat /o/3/f >/dev/null");
 
+    ada.run("weft model publish rows /v/open --input /v/risk/loans@1 --unlisted");
+    let said = ada.run("weft model publish rows /o --input s3://open/1/f --input s3://external/a.csv 2>&1");
+    assert!(said.contains("an unlisted release") && !said.contains("the input external"), "{said}");
+
     ada.run("weft model annotate /m@1 --tag secret");
     is_denied("/m/.staging/annotations-1.jsonl");
 

@@ -25,6 +25,8 @@ pub(crate) struct Origins {
     pub(crate) policies: InputPolicies,
     /// Loaded for the first input that needs it.
     pub(crate) names: Option<Arc<NameIndex>>,
+    /// The caller is no gateway, and takes the default directories for a gateway's.
+    pub(crate) assumes_roots: bool,
     /// Warnings about inputs whose policies are not known for certain.
     pub(crate) doubt: Option<String>,
     /// Where the result registers as a [consumer](super::consumers).

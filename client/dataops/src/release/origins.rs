@@ -41,6 +41,7 @@ impl Releases {
             return Ok(origins);
         }
 
+        origins.assumes_roots = true;
         let tracking = Tracking::new(fs.clone(), Arc::default(), Arc::new(RevisionCache::new(0)));
         for uri in &provenance.external_inputs {
             let Some(local) = local_file(uri) else {

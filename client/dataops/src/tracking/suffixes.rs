@@ -34,7 +34,6 @@ impl Tracking {
         resolved: Option<Match>,
     ) -> Result<()> {
         // A run or logged model has no namesake.
-        let is_id = |part: &str| part.parse::<RunId>().is_ok() || part.parse::<ModelId>().is_ok();
         if resolved.as_ref().is_some_and(|known| known.path.split('/').any(is_id)) {
             return Ok(());
         }
@@ -70,8 +69,14 @@ impl Tracking {
             found.retain(|each| !inside.starts_with(&join(&each.path, "")));
         }
 
+        // The index lacks the results that are not in the catalog. Only MLflow's gateway is sure of its own URIs.
+        let scheme = location.split(':').next().unwrap_or_default();
+        let may_be_unlisted = !matches!(scheme, "s3" | "s3a" | "s3n" | "http" | "https") || !is_plain_file(longest);
+        let is_own = resolved.is_some() && !origins.assumes_roots && matches!(scheme, "models" | "mlflow-artifacts");
+        let is_release = resolved.iter().chain(&found).any(|each| components(&each.path).any(is_version));
+
         let mut doubt = None;
-        if resolved.is_none() && found.is_empty() {
+        if resolved.is_none() && found.is_empty() && may_be_unlisted {
             doubt = Some("was not found in the cluster, and passes on no policy".to_string());
         }
         for Match { path, length } in found {
@@ -93,8 +98,12 @@ impl Tracking {
         }
 
         let has_all = index.policies.iter().all(|policy| origins.policies.passes_on(policy));
-        if doubt.is_none() && !has_all && !is_exact && (index.is_partial || best == 0) {
-            doubt = Some("may be strictly governed data that was not searched".to_string());
+        if doubt.is_none() && !has_all && !is_exact {
+            if index.is_partial || (best == 0 && may_be_unlisted) {
+                doubt = Some("may be strictly governed data that was not searched".to_string());
+            } else if !is_local && !is_own && (is_release || matches!(scheme, "models" | "hf")) {
+                doubt = Some("may also be an unlisted release in another gateway's directory".to_string());
+            }
         }
         if let Some(doubt) = doubt {
             origins
@@ -144,6 +153,22 @@ impl Tracking {
         }
         Ok(found)
     }
+}
+
+fn is_id(part: &str) -> bool {
+    part.parse::<RunId>().is_ok() || part.parse::<ModelId>().is_ok()
+}
+
+/// Whether a component may select a version.
+fn is_version(part: &str) -> bool {
+    part.parse::<u64>().is_ok() || part.contains(['@', '*', '?', '[', '{'])
+}
+
+/// Whether a key looks like that of a file outside all releases, runs and logged models.
+fn is_plain_file(key: &str) -> bool {
+    let extension = key.rsplit_once('/').and_then(|(_, name)| name.rsplit_once('.'));
+    extension.is_some_and(|(_, extension)| extension.bytes().all(|byte| byte.is_ascii_alphabetic()))
+        && !components(key).any(|part| is_version(part) || is_id(part))
 }
 
 /// The relative paths that a location may stand for in some directory, longest first. Only a local path loses
