@@ -68,29 +68,30 @@ impl Mirrors {
         }
     }
 
-    /// Call it before the offered snapshot is published. Only a mirror that `is_new` changes its tenant.
+    /// Gives a new mirror to the tenant of its source. Until then it looks shared.
+    pub(super) async fn place_in_tenant(&self, group: &Group, volume: VolumeId, tenant: String) -> Result<(), Refusal> {
+        let has_tenant = |map: &ClusterMap| map.volume(volume).is_some_and(|volume| volume.tenant.0 != 0);
+        if group.level()? < FeatureLevel::RECOVERY || self.site.key_store.is_none() || has_tenant(&self.map.get()) {
+            return Ok(());
+        }
+
+        ask_as_node(&self.site, GovernAsk::Change(Change::PlaceMirror { volume, tenant })).await?;
+        if !self.map.watch_until(MAP_WAIT, has_tenant).await {
+            return Err(Refusal::Busy { retry_after_ms: 100 });
+        }
+        Ok(())
+    }
+
+    /// Call it before the offered snapshot is published.
     pub(super) async fn govern(
         &self,
         group: &Group,
         volume: VolumeId,
         token: u64,
         source: Governance,
-        is_new: bool,
     ) -> Result<(), Refusal> {
         if group.level()? < FeatureLevel::RECOVERY {
             return if matches!(source.policies, Some((_, false))) { Err(too_old()) } else { Ok(()) };
-        }
-
-        let has_tenant = |map: &ClusterMap| map.volume(volume).is_some_and(|volume| volume.tenant.0 != 0);
-        if let Some(tenant) = source.tenant
-            && is_new
-            && self.site.key_store.is_some()
-            && !has_tenant(&self.map.get())
-        {
-            ask_as_node(&self.site, GovernAsk::Change(Change::PlaceMirror { volume, tenant })).await?;
-            if !self.map.watch_until(MAP_WAIT, has_tenant).await {
-                return Err(Refusal::Busy { retry_after_ms: 100 });
-            }
         }
 
         if let Some(theirs) = source.protections.filter(|_| self.site.key_store.is_some()) {

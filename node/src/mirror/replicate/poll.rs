@@ -44,6 +44,11 @@ impl Replicator {
             return Ok(());
         }
 
+        let is_new = common.id == 0 && target.base.id == 0;
+        if is_new && let Some(tenant) = governance.tenant.take() {
+            Box::pin(self.mirrors.place_in_tenant(&self.group, self.volume, tenant)).await?;
+        }
+
         // They also hold for a mirror that can no longer follow its source.
         Box::pin(self.take_restrictions(target, offered.volume, common.epoch, offered.latest.epoch)).await?;
         if common.id != target.base.id {
@@ -57,7 +62,7 @@ impl Replicator {
         {
             governance.policies.get_or_insert((Vec::new(), true));
         }
-        self.mirrors.govern(&self.group, self.volume, target.token, governance, common.id == 0).await?;
+        self.mirrors.govern(&self.group, self.volume, target.token, governance).await?;
 
         if let Some(current) = offered.current(now) {
             // This step also makes the volume match its source, if it did not before.
