@@ -7,7 +7,7 @@ use weft_core::access::guard::{self, BindingCache, Edit, ErasureFilter, Judge, N
 use weft_core::access::principal::Principal;
 use weft_core::access::ticket::Ticket;
 use weft_core::entry::{Caller, Cred};
-use weft_core::governance::audit::{Event, action};
+use weft_core::governance::audit::{Ancestry, Event, action};
 use weft_core::governance::{Change, Right, Rules, governs, holds};
 use weft_core::ids::{ClientId, Ino, SpaceId, TenantId, VolumeId};
 use weft_core::level::FeatureLevel;
@@ -452,12 +452,20 @@ impl Request<'_> {
     /// `None` below the feature level that has an audit trail.
     pub(super) fn event(&self, group: &Group, target: &Target, action: &str, detail: String) -> Option<Event> {
         let level = group.level().ok().filter(|level| *level >= FeatureLevel::GOVERNANCE)?;
-        let path = group.read_local(|view| guard::path_of(view, self.volume, target)).ok()?;
+        let locate = |view: &dyn View| -> Result<(String, Option<Ancestry>), ViewError> {
+            Ok((guard::path_of(view, self.volume, target)?, Ancestry::of(view, self.volume, target)?))
+        };
+        let (path, ancestry) = group.read_local(locate).ok()?;
+
         let tenant = Some(self.tenant()).filter(|tenant| tenant.0 != 0).unwrap_or(self.user.tenant);
         let time_ms = self.enforcer.clock.now().millis();
         let user = self.user.name.clone();
         let event = Event { time_ms, user, tenant, action: action.into(), volume: self.volume, path, detail };
-        Some(if level >= FeatureLevel::REFERENCES { event.with_origin(&self.origin) } else { event })
+        Some(match ancestry {
+            _ if level < FeatureLevel::REFERENCES || self.origin.is_empty() => event,
+            Some(ancestry) => event.with_origin(&format!("{} {ancestry}", self.origin)),
+            None => event.with_origin(&self.origin),
+        })
     }
 
     pub(super) fn judge<'a>(&'a self, view: &'a dyn View, guard: &'a Guard, cred: &'a Cred) -> Judge<'a> {

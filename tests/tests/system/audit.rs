@@ -59,3 +59,37 @@ fn the_trail_names_exactly_the_readers() {
     admin.fails("weft --credential cy audit --archive --retention 1d", "only a governor");
     assert_eq!(admin.json("weft audit --archive --retention 1d --json")["retention_s"], 86_400);
 }
+
+#[test]
+fn readers_are_found_through_references_renames_and_clones() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        "for name in ada bob cy; do weft user add $name --uids '*' --out $name; done
+        weft volume create v; weft mkdir -m 777 /v/risk; weft mkdir /v/risk/old /v/risk/new
+        weft policy create risk --read p --write p; weft policy attach risk /v/risk
+        echo 1 >f; weft dataset publish f /v/risk/old/d; weft snapshot create v@s; weft volume clone v@s c
+        echo 2 >f; weft dataset publish f /v/risk/old/d; echo 3 >f; weft dataset publish f /c/risk/old/d
+        weft --credential ada cat /v/risk/old/d/2/f
+        weft --credential bob cat /c/risk/old/d/1/f
+        weft --credential cy cat /c/risk/old/d/2/f",
+    );
+    let readers = |path: &str| users(&admin, "read", path).join(" ");
+    wait_for("the readers", || readers("/v/risk/old/d") == "ada bob cy");
+
+    admin.run("weft mv /v/risk/old /v/risk/new/sets; weft volume delete c --yes --now --discard-releases");
+    for (path, expected, warning) in [
+        ("/v/risk/new", "ada bob cy", ""),
+        ("/v/risk/new/sets/d@1", "bob", ""),
+        ("/v/risk/new/sets/d@2/f", "ada", ""),
+        ("/v/risk/new/sets/d/@latest", "ada", "present version"),
+        ("/v/risk/old/d@1", "bob", "does not exist now"),
+        ("/c/risk/old/d", "bob cy", "does not exist now"),
+    ] {
+        assert_eq!(readers(path), expected, "{path}");
+        assert!(admin.run(&format!("weft audit --path {path} 2>&1")).contains(warning), "{path}");
+    }
+
+    admin.run("weft snapshot rollback v@s --discard-releases");
+    assert_eq!(readers("/v/risk/old/d"), "ada bob cy");
+}

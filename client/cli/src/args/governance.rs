@@ -210,7 +210,7 @@ pub(crate) struct AuditArgs {
     /// Only this user
     #[arg(long, value_name = "NAME")]
     pub(crate) user: Option<String>,
-    /// Only this path, and what is below it
+    /// Only this path or PATH@VERSION, and what is below it, also under former names and in clones
     #[arg(long, value_name = "PATH")]
     pub(crate) path: Option<String>,
     /// Only the last 30min, 2h, 7d, ..

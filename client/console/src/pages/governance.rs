@@ -211,7 +211,7 @@ pub(crate) async fn audit(
     let since = (hours > 0).then(|| Duration::from_secs(u64::from(hours) * 3600));
     let filter =
         audit::Filter { user: filled(&user), path: filled(&path), since, denied, limit: Some(paging.needed()) };
-    let audit::Findings { mut records, may_miss_readers, .. } = audit::search(&fs, &filter).await?;
+    let audit::Findings { mut records, warnings, .. } = audit::search(&fs, &filter).await?;
     records.reverse();
 
     let rows = html! {
@@ -241,7 +241,7 @@ pub(crate) async fn audit(
         @if records.iter().any(|traced| filter.is_unsure_of(&traced.record)) {
             p.muted { "Records at VOLUME:/path may be outside that path: their volume's junction is not known to you." }
         }
-        @if may_miss_readers { p.muted { "Note: " (audit::MAY_MISS_READERS) "." } }
+        @for warning in &warnings { p.muted { "Note: " (warning) "." } }
         @if records.is_empty() {
             (empty("No record matches. Accesses are recorded in governed data and releases.", "weft policy attach NAME PATH"))
         }

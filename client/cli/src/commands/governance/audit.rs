@@ -1,5 +1,6 @@
 //! `weft audit`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::json;
@@ -13,8 +14,9 @@ use crate::failure::{Doing, Failure};
 use crate::{human, output};
 
 const DOING: &str = "read the audit trail";
-const UNSURE: &str = "the records at VOLUME:/path may be outside that path: their volume's junction is hidden from \
-                      you, may be in a metadata group that is down, or is recorded only after `weft cluster upgrade`";
+const UNSURE: &str = "the records at VOLUME:/path may be outside that path: their volume's junction is removed, is \
+                      hidden from you, may be in a metadata group that is down, or is recorded only after \
+                      `weft cluster upgrade`";
 const POLL: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(fs: &Fs, args: AuditArgs) -> Result<(), Failure> {
@@ -37,9 +39,9 @@ pub(crate) async fn run(fs: &Fs, args: AuditArgs) -> Result<(), Failure> {
         return stream(fs, &filter, cursor.unwrap_or_default(), follow, json).await;
     }
 
-    let audit::Findings { records, may_miss_readers, .. } = audit::search(fs, &filter).await.doing(DOING)?;
-    if may_miss_readers {
-        output::warning(&Failure::new(audit::MAY_MISS_READERS));
+    let audit::Findings { records, warnings, .. } = audit::search(fs, &filter).await.doing(DOING)?;
+    for warning in warnings {
+        output::warning(&Failure::new(warning));
     }
     if records.iter().any(|each| filter.is_unsure_of(&each.record)) {
         output::warning(&Failure::new(UNSURE));
@@ -86,16 +88,17 @@ async fn show_archive(
 async fn stream(fs: &Fs, filter: &Filter, cursor: Cursor, waits: bool, json: bool) -> Result<(), Failure> {
     let mut follower = Follower::new(fs.clone(), filter, cursor).doing(DOING)?;
     let mut has_warned = false;
-    let mut has_warned_of_readers = false;
+    let mut given_warnings = BTreeSet::new();
     loop {
         let records = follower.next_records().await.doing(DOING)?;
         if !has_warned && records.iter().any(|each| filter.is_unsure_of(&each.record)) {
             output::warning(&Failure::new(UNSURE));
             has_warned = true;
         }
-        if !has_warned_of_readers && records.is_empty() && follower.may_miss_readers() {
-            output::warning(&Failure::new(audit::MAY_MISS_READERS));
-            has_warned_of_readers = true;
+        for warning in follower.warnings() {
+            if records.is_empty() && given_warnings.insert(warning) {
+                output::warning(&Failure::new(warning));
+            }
         }
 
         for each in &records {

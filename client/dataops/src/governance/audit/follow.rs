@@ -85,9 +85,9 @@ impl Follower {
         }
     }
 
-    /// As [`super::Findings::may_miss_readers`], for the records so far.
-    pub fn may_miss_readers(&self) -> bool {
-        self.selector.unnamed.may_exist()
+    /// As [`super::Findings::warnings`], for the records so far.
+    pub fn warnings(&self) -> Vec<&'static str> {
+        self.selector.doubts.warnings()
     }
 
     /// Afterwards a ring is empty only if it has no more events for this user.

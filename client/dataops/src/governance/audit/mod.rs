@@ -1,8 +1,11 @@
 //! Reading the audit trail.
 
 mod follow;
+mod matcher;
 mod merge;
+mod subject;
 mod unnamed;
+mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,25 +16,23 @@ use weft_client::fs::Fs;
 use weft_client::governance::{Event, action};
 
 pub use self::follow::{Cursor, Followed, Follower};
-use self::unnamed::UnnamedReads;
+use self::matcher::{Doubts, Matcher};
+use self::subject::Subject;
 use super::time;
 use crate::error::Result;
 use crate::locate::{Outage, Route, VolumePaths, find_paths};
 use crate::path;
-
-/// The warning for [`Findings::may_miss_readers`].
-pub const MAY_MISS_READERS: &str = "this path may have further readers, since the trail does not name every file: \
-    for a file, search its directory, and for a part of a release, its version";
 
 /// Which records to return. All conditions must hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
     /// Only this user's.
     pub user: Option<String>,
-    /// Only those about this path, or something below it, also in snapshots.
+    /// Only those about this path or `PATH@REF`, or something below it, also in snapshots and under former names.
+    /// Reads of the same data in clones count too.
     ///
     /// Those of a volume that may be there count too, if its
-    /// junction is hidden from the caller, not recorded yet, or may be in a group that is down; their
+    /// junction is removed, hidden from the caller, not recorded yet, or may be in a group that is down; their
     /// paths are `VOLUME:/path`.
     pub path: Option<String>,
     /// Only those that are at most this old, by the cluster's clock.
@@ -63,8 +64,8 @@ pub struct Record {
 pub struct Findings {
     /// Oldest first.
     pub records: Vec<Traced>,
-    /// Further users have read in the directory or version that contains the filter's path, and may have read that too.
-    pub may_miss_readers: bool,
+    /// Why the filter's path may have further readers, and how to find them.
+    pub warnings: Vec<&'static str>,
 }
 
 /// A record with its origin.
@@ -134,7 +135,7 @@ pub async fn search(fs: &Fs, filter: &Filter) -> Result<Findings> {
 
     let mut found = merge::merge(accesses, changes);
     let records = found.split_off(found.len().saturating_sub(limit)).into_iter().map(trace).collect();
-    Ok(Findings { records, may_miss_readers: selector.unnamed.may_exist() })
+    Ok(Findings { records, warnings: selector.doubts.warnings() })
 }
 
 fn trace(mut event: Event) -> Traced {
@@ -155,7 +156,9 @@ struct Selector {
     /// By minute, each with its user, action, path and origin. The servers record an access by name and one by inode
     /// apart.
     accesses: BTreeMap<i64, BTreeSet<[String; 4]>>,
-    unnamed: UnnamedReads,
+    /// `None` until the filter's path is resolved.
+    subject: Option<Box<Subject>>,
+    doubts: Doubts,
 }
 
 impl Selector {
@@ -167,7 +170,8 @@ impl Selector {
             since_ms: None,
             volumes: BTreeMap::new(),
             accesses: BTreeMap::new(),
-            unnamed: UnnamedReads::default(),
+            subject: None,
+            doubts: Doubts::default(),
         })
     }
 
@@ -200,6 +204,7 @@ impl Selector {
 
     fn forget_volumes(&mut self) {
         self.volumes.clear();
+        self.subject = None;
     }
 
     /// Each event keeps its tag.
@@ -207,19 +212,7 @@ impl Selector {
         let since_ms = self.since_ms(fs).await?;
         events.retain(|(_, event)| event.time_ms >= since_ms && self.filter.admits(event));
 
-        let volumes = events.iter().map(|(_, event)| event.volume);
-        let unknown: BTreeSet<_> = volumes.filter(|id| id.0 != 0 && !self.volumes.contains_key(id)).collect();
-        let dir = self.filter.path.as_deref().map(Route::parse);
-        let found = find_paths(fs, &unknown, dir.clone(), Outage::Tolerated).await?;
-        self.volumes.extend(found);
-
-        events.retain_mut(|(_, event)| {
-            let volume = self.volumes.get(&event.volume);
-            if let Some((volume, dir)) = volume.zip(dir.as_ref()) {
-                volume.routes.iter().for_each(|top| self.unnamed.note(event, top, dir));
-            }
-            place(event, volume, dir.as_ref())
-        });
+        Box::pin(self.place_all(fs, &mut events)).await?;
         events.retain(|(_, event)| !self.is_repeat(event));
         // Pages are nearly in order of time, so only the minutes around this one can recur.
         if let Some((_, first)) = events.first()
@@ -228,6 +221,36 @@ impl Selector {
             self.accesses.retain(|its, _| (minute(first) - 2..=minute(last) + 2).contains(its));
         }
         Ok(events)
+    }
+
+    /// Keeps the events that concern the filter's path, and gives them their paths in the cluster.
+    async fn place_all<T>(&mut self, fs: &Fs, events: &mut Vec<(T, Event)>) -> Result<()> {
+        if let (Some(path), None) = (&self.filter.path, &self.subject) {
+            fs.client().refresh_map().await?;
+            self.subject = Some(Box::new(Subject::resolve(fs, path).await?));
+        }
+
+        let map = fs.client().cluster_map();
+        let mut unknown: BTreeSet<VolumeId> = events.iter().map(|(_, event)| event.volume).collect();
+        if self.subject.is_some() {
+            unknown.extend(matcher::relatives(events.as_slice(), &map));
+        }
+        unknown.retain(|id| id.0 != 0 && !self.volumes.contains_key(id));
+        let near = self.subject.as_ref().map(|subject| subject.path.clone());
+        let found = find_paths(fs, &unknown, near, Outage::Tolerated).await?;
+        self.volumes.extend(found);
+
+        let Some(subject) = &self.subject else {
+            events.retain_mut(|(_, event)| {
+                let volume = self.volumes.get(&event.volume);
+                place(event, volume, None)
+            });
+            return Ok(());
+        };
+        let mut matcher = Matcher::new(subject, &map, &self.volumes, &mut self.doubts);
+        matcher.find_moved(fs, events.as_slice()).await?;
+        events.retain_mut(|(_, event)| matcher.place(event));
+        Ok(())
     }
 
     fn is_repeat(&mut self, event: &Event) -> bool {

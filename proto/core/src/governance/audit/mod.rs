@@ -1,5 +1,6 @@
 //! The audit trail: two replicated rings of events, so that accesses never displace changes.
 
+mod ancestry;
 pub(super) mod archive;
 mod dates;
 mod eviction;
@@ -11,6 +12,7 @@ mod tests;
 
 use std::ops::{ControlFlow, Range};
 
+pub use self::ancestry::{Ancestry, InodeId};
 pub use self::archive::AuditArchive;
 pub(crate) use self::dates::RingDates;
 pub(crate) use self::eviction::RingIndex;

@@ -2,6 +2,7 @@
 //! where older clients show it too.
 
 use std::fmt;
+use std::ops::Range;
 
 use super::{Event, MAX_TEXT, action};
 
@@ -87,16 +88,19 @@ impl Event {
 
     /// Removes the origin from `detail`, and returns it.
     pub fn take_origin(&mut self) -> Origin {
-        let range = if self.ends_with_origin() {
+        let range = self.origin_range().unwrap_or_default();
+        let text: String = self.detail.drain(range).collect();
+        Origin::parse(text.trim_matches([' ', '[', ']']))
+    }
+
+    pub(super) fn origin_range(&self) -> Option<Range<usize>> {
+        if self.ends_with_origin() {
             self.detail.rfind(" [protocol=").map(|start| start..self.detail.len())
         } else if self.is_change() && self.detail.starts_with("[protocol=") {
             self.detail.find("] ").map(|end| 0..end + 2)
         } else {
             None
-        };
-
-        let text: String = self.detail.drain(range.unwrap_or_default()).collect();
-        Origin::parse(text.trim_matches([' ', '[', ']']))
+        }
     }
 
     /// A user's words must not pass for an origin. Other changes may end in some, and so begin with their origin. A

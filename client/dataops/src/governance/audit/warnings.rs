@@ -1,0 +1,16 @@
+//! The reasons why a search by path may miss readers.
+
+pub(super) const UNNAMED: &str = "this path may have further readers, since the trail does not name every file: \
+    for a file, search the directories that it has been in, and for a part of a release, its version";
+pub(super) const UNRESOLVED: &str = "this path does not exist now, or is closed to you, so reads under its other \
+    names are missing: search its present path, or its path in a snapshot";
+pub(super) const ALIAS: &str =
+    "an alias stands only for its present version: for the readers of all versions, search the path without it";
+pub(super) const OUTAGE: &str =
+    "a metadata group does not answer, so reads under other names may be missing: search again later";
+pub(super) const UNIDENTIFIED: &str = "some reads in this volume are recorded only by path, like all from before \
+    `weft cluster upgrade`: if this path was renamed, search its former names too";
+pub(super) const DETACHED: &str = "volumes that are deleted or detached have readers too, and may have been below \
+    this path: a search without a path shows them at VOLUME:/path";
+pub(super) const NOT_GOVERNOR: &str =
+    "only a governor's search finds the earlier reads of data that was moved into this directory";
