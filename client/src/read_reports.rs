@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use weft_core::entry::Cred;
-use weft_core::governance::VolumeAsk;
 use weft_core::governance::audit::MAX_BATCH;
+use weft_core::governance::{GovernAnswer, VolumeAsk};
 use weft_core::ids::{Epoch, GroupId, Ino, VolumeId};
 use weft_core::refusal::Refusal;
 
@@ -171,23 +172,34 @@ async fn flush_queue(shared: &Shared, scope: Scope) -> bool {
     true
 }
 
-/// Unlike [`Volume::ask`] it flushes no lease, whose release may be waiting for this very read.
 fn send<'a>(shared: &'a Shared, scope: Scope, reads: &'a [Read]) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
         let ask = VolumeAsk::ReportReads { epoch: scope.epoch, reads: reads.to_vec() }.encode();
-        let mut retry = Retry::new(&shared.options);
-        let sent = shared.at_leader(scope.group, &mut retry, |addr, wait| {
-            let mut call = shared.plain_call(wait);
-            call.cred.pid = scope.tag;
-            let ask = ask.clone();
-            async move { shared.servers.govern(&addr, call, Some((scope.group, scope.volume)), ask).await }
-        });
-
-        match sent.await.map_err(Error::from) {
+        match ask_leader(shared, scope.group, scope.volume, scope.tag, ask).await {
             Ok(_) | Err(Error::Refused(Refusal::NoVolume { .. })) => shared.read_reports.remove(scope, reads),
             Err(error) => return Err(error),
         }
         Ok(())
+    })
+}
+
+/// Unlike [`Volume::ask`] it flushes no lease, whose release may be waiting for this very read.
+pub(crate) fn ask_leader(
+    shared: &Shared,
+    group: GroupId,
+    volume: VolumeId,
+    tag: u32,
+    ask: Bytes,
+) -> BoxFuture<'_, Result<GovernAnswer>> {
+    Box::pin(async move {
+        let mut retry = Retry::new(&shared.options);
+        let sent = shared.at_leader(group, &mut retry, |addr, wait| {
+            let mut call = shared.plain_call(wait);
+            call.cred.pid = tag;
+            let ask = ask.clone();
+            async move { shared.servers.govern(&addr, call, Some((group, volume)), ask).await }
+        });
+        sent.await.map_err(Error::from)
     })
 }
 

@@ -27,7 +27,8 @@ impl File {
             None => (self.ino(), true),
         };
         if may_be_released || shared.servers.is_guarded(handle.volume.info.space) {
-            handle.volume.report_read_in(&handle.cred, dir, self.ino()).await?;
+            let (dir, ino) = self.former_ledger().map_or((dir, self.ino()), |ledger| (ledger, ledger));
+            handle.volume.report_read_in(&handle.cred, dir, ino).await?;
         }
         handle.audited_period.store(period, Ordering::Relaxed);
         Ok(())

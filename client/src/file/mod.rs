@@ -10,6 +10,7 @@
 
 mod audit;
 mod dirty;
+mod erasure;
 mod flush;
 mod kept;
 mod map;
@@ -47,6 +48,7 @@ use crate::error::{Error, Result};
 use crate::meta::Failed;
 use crate::session::{Session, is_session_end};
 use crate::volume::Volume;
+use erasure::ErasureCheck;
 use map::Map;
 use plan::Planner;
 use read::Reader;
@@ -72,6 +74,7 @@ struct Handle {
     page_losses: u64,
     /// When a read was last reported to the audit trail.
     audited_period: AtomicI64,
+    erasure: Mutex<ErasureCheck>,
 }
 
 /// The background error counts already reported through this handle.
@@ -131,7 +134,10 @@ impl File {
             },
             _ => return Err(Error::unexpected("open")),
         }
-        Ok(File::new(volume, state, cred, read, write))
+
+        let file = File::new(volume, state, cred, read, write);
+        file.locate_version_later();
+        Ok(file)
     }
 
     pub(crate) async fn create(
@@ -224,6 +230,7 @@ impl File {
                 reported: Mutex::new(reported),
                 page_losses,
                 audited_period: AtomicI64::new(i64::MIN),
+                erasure: Mutex::new(ErasureCheck::at_open()),
             }),
         }
     }
@@ -265,7 +272,13 @@ impl File {
             return Err(Error::BadHandle { what: "reading" });
         }
         self.check_pages()?;
-        self.handle.state.read(&self.handle.cred, &self.handle.reader, offset, len as u64).await
+
+        let read = self.handle.state.read(&self.handle.cred, &self.handle.reader, offset, len as u64).await;
+        // Afterwards, because the read revalidates the file. An erasure also explains a denial.
+        if matches!(read, Ok(_) | Err(Error::Refused(Refusal::Denied))) {
+            self.check_not_erased().await?;
+        }
+        read
     }
 
     /// Writes at `offset`. Returns once the data is buffered; it is durable after [`File::flush`]. Waits while the

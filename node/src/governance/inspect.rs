@@ -190,6 +190,11 @@ impl Request<'_> {
                 Box::pin(self.withhold(group, cred, dir, erasure, reason, "release-withheld")).await?;
                 Ok(GovernAnswer::Done)
             }
+            VolumeAsk::CheckOpenFile { epoch, file, is_sealed, version } => {
+                let check =
+                    |view: &dyn View| guard::check_open_file(view, self.volume, epoch, file, is_sealed, version);
+                group.read(check).await?.map(GovernAnswer::VersionOfFile)
+            }
             VolumeAsk::IsErased(tree) => {
                 let find = |view: &dyn View| match guard::ErasureFilter::of(view, self.volume)? {
                     Some(erased) => erased.has(tree),

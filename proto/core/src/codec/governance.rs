@@ -151,6 +151,7 @@ code_enum!(VolumeAsk {
     164 => FindHeir { policy, after },
     110 => MovedAliases { former, protections },
     111 => InspectVersions { user, versions },
+    112 => CheckOpenFile { epoch, file, is_sealed, version },
     100 => ReportReads { epoch, reads },
 });
 code_enum!(GovernAnswer {
@@ -188,6 +189,7 @@ code_enum!(GovernAnswer {
     161 => LiftRequests(requests),
     162 => Products { list, next },
     164 => Heir { path, next },
+    112 => VersionOfFile(version),
     110 => MovedAliases(all),
     100 => AuditArchive(archive),
 });

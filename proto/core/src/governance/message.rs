@@ -108,6 +108,9 @@ pub enum VolumeAsk {
     Withhold { dir: Ino, erasure: Erasure, reason: String },
     /// `IsErased`, for the directory of a version, which need not exist any more. It needs no permission.
     IsErased(Birth),
+    /// `VersionOfFile`, or a refusal if the file is erased. `version` is from an earlier answer; without it, a sealed file
+    /// whose directory is gone counts as erased if anything in its space is. It needs no permission.
+    CheckOpenFile { epoch: Option<Epoch>, file: Birth, is_sealed: bool, version: Option<Birth> },
     /// As `Inspect`, in a snapshot. Needs feature level 7.
     InspectAt { epoch: Epoch, inos: Vec<Ino> },
     /// `Directories`, for the first of these and as many more as fit. It is not audited. Needs feature level 12.
@@ -218,6 +221,8 @@ pub enum GovernAnswer {
     SourceCopies(SourceCopies),
     /// For [`VolumeAsk::IsErased`].
     IsErased(bool),
+    /// The directory of the version that a file is in, and its ledger.
+    VersionOfFile(Option<(Birth, Ino)>),
     /// The version and the id of each pending proposal.
     Proposed(Vec<(u64, u64)>),
     /// `None` if none is recorded.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weft_core::access::guard::{ErasureFilter, VersionTrace, find_source, path_key};
+use weft_core::access::guard::{ErasureFilter, VersionTrace, check_open_file, find_source, path_key};
 use weft_core::entry::Command;
 use weft_core::governance::hints::Birth;
 use weft_core::ids::Ino;
@@ -36,6 +36,15 @@ fn an_erasure_holds_in_snapshots_and_does_not_guard_the_space() {
         filter.answer(&query, group.query(query.clone()).unwrap()).unwrap()
     };
     assert_eq!(ask(Query::Open { ino: erased.ino, read: true, write: false }).unwrap_err().reason(), Reason::Erased);
+
+    let is_readable = |file: Birth, is_sealed: bool, version: Option<Birth>| {
+        check_open_file(&group.records, VOLUME, Some(epoch), file, is_sealed, version).unwrap().is_ok()
+    };
+    assert!(is_readable(Birth::from(&kept), false, None) && !is_readable(Birth::from(&erased), false, None));
+
+    let gone = Birth { ino: Ino(999), ..Birth::default() };
+    assert!(is_readable(gone, false, None) && is_readable(gone, true, Some(Birth::from(&kept))));
+    assert!(!is_readable(gone, true, None) && !is_readable(gone, true, Some(Birth::from(&erased))));
 
     let bulk = ask(Query::Contents { dir: Ino::ROOT, after: None });
     assert!(matches!(bulk, Ok(Answer::Contents { files, .. }) if files.len() == 1 && files[0].0.ino == kept.ino));

@@ -31,6 +31,23 @@ fn no_snapshot_clone_or_rollback_brings_an_erased_version_back() {
 }
 
 #[test]
+fn an_erasure_ends_a_download_and_a_retirement_does_not() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run("weft volume create v; for n in 1 2 3; do seq $n 500000 >f; weft dataset publish f /v/d; done");
+
+    // The full pipe holds the download after its first read.
+    let download = |version: u32, meanwhile: &str| {
+        shell.run(&format!(
+            "(weft cat /v/d/{version}/f 2>said || :) | (read -r first; {meanwhile} </dev/null >&2; tail -n 1); cat said"
+        ))
+    };
+    assert_eq!(download(1, "weft dataset retire /v/d@1"), "500000");
+    let said = download(2, "weft dataset erase /v/d@2 --reason asked");
+    assert!(said.contains("erased") && !said.contains("500000"), "{said}");
+}
+
+#[test]
 fn the_files_in_the_run_go_too_although_the_governor_may_not_read_them() {
     let cluster = Cluster::start_secure(1);
     let admin = cluster.shell();

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use super::ledger::{MANIFEST, descend};
+use super::open_files::is_sealed_orphan;
 use super::{seen, split};
 use crate::governance::hints::Birth;
 use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
@@ -112,6 +113,10 @@ impl<'a> ErasureFilter<'a> {
                 return Ok(Err(Refusal::Unsupported { what: "a lease in an erased version".into() }));
             }
             Op::CopyRange { source_volume, source, .. } => {
+                // Only its handle knows its version, so programs must fall back to reading it.
+                if is_sealed_orphan(self.view, *source_volume, *source)? {
+                    return Ok(Err(Refusal::CrossVolume));
+                }
                 let origin = ErasureFilter { volume: *source_volume, ..*self };
                 origin.covers(None, *source)?
             }
@@ -200,7 +205,7 @@ impl<'a> ErasureFilter<'a> {
     }
 
     /// False for an inode that does not exist: the request itself then fails.
-    fn covers(&self, epoch: Option<Epoch>, ino: Ino) -> Result<bool, ViewError> {
+    pub(super) fn covers(&self, epoch: Option<Epoch>, ino: Ino) -> Result<bool, ViewError> {
         let find = || -> Result<bool, Fail> {
             let layers = seen(self.view, self.volume, epoch)?;
             for (at, inode) in ancestry(&layers, self.volume, ino)? {
@@ -234,7 +239,7 @@ pub(crate) fn check_write(tx: &Tx<'_>, op: &Op) -> Result<(), Fail> {
     Ok(())
 }
 
-fn refusal() -> Refusal {
+pub(super) fn refusal() -> Refusal {
     Refusal::new(Reason::Erased, "a governor has withdrawn this data, in every snapshot and clone")
 }
 

@@ -15,6 +15,7 @@ mod ledger;
 mod lift;
 mod locate;
 mod locks;
+mod open_files;
 mod paths;
 mod place;
 mod products;
@@ -59,6 +60,7 @@ pub use ledger::{
 pub use lift::LiftAsk;
 pub use locate::{DirLookup, Junction, Junctions, VisiblePath};
 pub use locks::LockRights;
+pub use open_files::check_open_file;
 pub use paths::{attachments, byte_quota, is_ledger, path_of};
 pub use products::{Product, UnreadProduct};
 pub use reads::ReadFacts;

@@ -19,7 +19,7 @@ use crate::view::{View, ViewError};
 pub struct ReadFacts {
     /// The directory of a file; `None` for a directory.
     pub parent: Option<Ino>,
-    /// It is a version of a release, or a part of its data.
+    /// It is a version of a release, a part of its data, or a ledger, which stands for its retired versions.
     pub is_released: bool,
     /// It is a manifest, or in the history or the staging area of a ledger.
     pub is_bookkeeping: bool,
@@ -45,7 +45,7 @@ fn find(view: &dyn View, volume: VolumeId, target: &Target) -> Result<ReadFacts,
 
     // The position in the chain of the ledger's entry.
     let Some(top) = chain[1..].iter().position(|(_, dir)| dir.flags().has(Flags::LEDGER)) else {
-        return Ok(ReadFacts { parent, ..ReadFacts::default() });
+        return Ok(ReadFacts { parent, is_released: inode.flags().has(Flags::LEDGER), ..ReadFacts::default() });
     };
     let is_named = |at: usize, name: &str| -> Result<bool, Fail> {
         let entry = records::dirent(&layers, volume, chain[at + 1].0, &Name::parse(name.as_bytes().to_vec())?)?;

@@ -1,0 +1,117 @@
+//! Ends the reads of an open file once it is erased. Its extent map is cached, so nothing else would ask the leader.
+//!
+//! An erasure recalls the leases, and the reply to the next revalidation marks the space. Only from then on is a live
+//! file checked. A file in a snapshot is never revalidated, and so is always checked.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::time::{Instant, sleep, timeout};
+use weft_core::governance::hints::Birth;
+use weft_core::governance::{GovernAnswer, VolumeAsk};
+use weft_core::ids::Ino;
+use weft_core::namespace::flags::Flags;
+use weft_core::refusal::Reason;
+
+use super::File;
+use crate::error::{Error, Result};
+use crate::read_reports::ask_leader;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Most files are closed sooner, and so cost no request.
+const LOCATE_DELAY: Duration = Duration::from_secs(1);
+/// For a check that a read can do without.
+const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a handle knows from its last check. The open counts as the first.
+pub(super) struct ErasureCheck {
+    asked: Instant,
+    was_unlinked: bool,
+    /// The directory of the file's version, and its ledger. The leader cannot find them once the version is removed.
+    version: Option<(Birth, Ino)>,
+    erased: Option<Error>,
+}
+
+impl ErasureCheck {
+    pub(super) fn at_open() -> ErasureCheck {
+        ErasureCheck { asked: Instant::now(), was_unlinked: false, version: None, erased: None }
+    }
+}
+
+impl File {
+    /// Learns the version of a released file that stays open, so that its retirement can be told from an erasure.
+    pub(super) fn locate_version_later(&self) {
+        let is_sealed = self.cached_attr().is_some_and(|attr| attr.flags().has(Flags::SEALED));
+        if !is_sealed || !self.volume().client.shared.servers.reports_reads() {
+            return;
+        }
+
+        let handle = Arc::downgrade(&self.handle);
+        tokio::spawn(async move {
+            sleep(LOCATE_DELAY).await;
+            let Some(handle) = handle.upgrade() else { return };
+            let file = File { handle };
+            let _ = timeout(CHECK_INTERVAL, file.ask_if_erased()).await;
+        });
+    }
+
+    /// The directory of releases from which the file has been removed.
+    pub(super) fn former_ledger(&self) -> Option<Ino> {
+        let (_, ledger) = self.handle.erasure.lock().version?;
+        self.is_unlinked().then_some(ledger)
+    }
+
+    pub(super) async fn check_not_erased(&self) -> Result<()> {
+        let volume = self.volume();
+        if self.is_check_due() && volume.client.shared.servers.reports_reads() {
+            if volume.may_have_erasures() {
+                self.ask_if_erased().await?;
+            } else if !volume.is_live() {
+                // An ungoverned snapshot stays readable while its metadata group is down.
+                let _ = timeout(OPTIONAL_TIMEOUT, self.ask_if_erased()).await;
+                self.handle.erasure.lock().asked = Instant::now();
+            }
+        }
+        self.handle.erasure.lock().erased.clone().map_or(Ok(()), Err)
+    }
+
+    fn is_check_due(&self) -> bool {
+        let is_unlinked = self.is_unlinked();
+        let last = self.handle.erasure.lock();
+        last.erased.is_none() && (last.was_unlinked != is_unlinked || last.asked.elapsed() >= CHECK_INTERVAL)
+    }
+
+    fn is_unlinked(&self) -> bool {
+        self.handle.state.lock().attr.as_ref().is_some_and(|attr| attr.nlink == 0)
+    }
+
+    /// Stores the leader's answer, and fails if there is none.
+    fn ask_if_erased(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let volume = self.volume();
+            let attr = self.cached_attr().ok_or(Error::Closed)?;
+            let known = self.handle.erasure.lock().version;
+            let ask = VolumeAsk::CheckOpenFile {
+                epoch: (!volume.is_live()).then(|| volume.epoch()),
+                file: Birth::from(&attr),
+                is_sealed: attr.flags().has(Flags::SEALED),
+                version: known.map(|(tree, _)| tree),
+            };
+
+            let asked = Instant::now();
+            let answer = ask_leader(&volume.client.shared, volume.info.group, volume.info.id, 0, ask.encode()).await;
+
+            let mut last = self.handle.erasure.lock();
+            match answer {
+                Ok(GovernAnswer::VersionOfFile(found)) => last.version = last.version.or(found),
+                Ok(_) => return Err(Error::unexpected("the check of an open file")),
+                Err(error) if error.reason() == Reason::Erased => last.erased = Some(error),
+                Err(error) => return Err(error),
+            }
+            last.asked = asked;
+            last.was_unlinked = attr.nlink == 0;
+            Ok(())
+        })
+    }
+}
