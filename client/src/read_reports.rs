@@ -1,10 +1,11 @@
 //! Reports reads to the audit trail, from feature level 12 on. Only the client knows them: it fetches files ahead, and
 //! serves them from its caches.
 //!
-//! Invariant: a read returns only once a leader has acknowledged a read of its directory in this minute. A process that
-//! is killed can thus lose the names of further files, which are batched, but not that it was a reader.
+//! Invariant: a handle's first read returns only once a leader has acknowledged a read of its directory in this minute.
+//! A process that is killed can thus lose the names of further files, which are batched, but not that it was a reader.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use weft_core::entry::Cred;
-use weft_core::governance::audit::MAX_BATCH;
+use weft_core::governance::audit::{MAX_BATCH, Origin};
 use weft_core::governance::{GovernAnswer, VolumeAsk};
 use weft_core::ids::{Epoch, GroupId, Ino, VolumeId};
 use weft_core::refusal::Refusal;
@@ -30,6 +31,8 @@ const MAX_PROMPT: usize = 64;
 const MAX_PROMPT_WAIT: Duration = Duration::from_secs(1);
 /// From this length of a queue on, readers send its batches themselves.
 const BACKPRESSURE_LEN: usize = 16 << 10;
+/// The most addresses of callers without a key that are named in a minute, or during an outage.
+const MAX_ADDRESSES: usize = 256;
 const INTERVAL: Duration = Duration::from_millis(250);
 const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKOFF: Duration = Duration::from_secs(5);
@@ -65,6 +68,16 @@ struct Minute {
     /// The first acknowledged reads.
     prompt: BTreeSet<(Scope, Read)>,
     waited: Duration,
+    /// The versions that have answered callers without a key, with their addresses.
+    calls: BTreeSet<(VolumeId, Ino, Option<IpAddr>)>,
+}
+
+impl Minute {
+    fn advance(&mut self, number: i64) {
+        if self.number != number {
+            *self = Minute { number, ..Minute::default() };
+        }
+    }
 }
 
 impl ReadReports {
@@ -72,9 +85,7 @@ impl ReadReports {
     fn admit(&self, scope: Scope, read: Read, number: i64) -> Option<Vec<Read>> {
         let mut state = self.0.lock();
         let State { queues, minute } = &mut *state;
-        if minute.number != number {
-            *minute = Minute { number, ..Minute::default() };
-        }
+        minute.advance(number);
 
         let is_early = minute.waited < MAX_PROMPT_WAIT && minute.prompt.len() < MAX_PROMPT;
         if !minute.directories.contains(&(scope, read.0)) || is_early && !minute.prompt.contains(&(scope, read)) {
@@ -88,6 +99,22 @@ impl ReadReports {
         }
         queue.insert(read);
         None
+    }
+
+    /// The origin to report for a call without a key, unless this minute has it already.
+    fn admit_call(&self, volume: VolumeId, ino: Ino, from: IpAddr, number: i64) -> Option<Origin> {
+        let mut state = self.0.lock();
+        state.minute.advance(number);
+
+        let has_room = state.minute.calls.len().max(state.queues.len()) < MAX_ADDRESSES;
+        if !state.minute.calls.insert((volume, ino, has_room.then_some(from))) {
+            return None;
+        }
+
+        let mut origin = Origin::default();
+        origin.protocol = "endpoint".into();
+        origin.address = if has_room { from.to_canonical().to_string() } else { "others".into() };
+        Some(origin)
     }
 
     fn acknowledge(&self, scope: Scope, read: Read, waited: Duration) {
@@ -128,12 +155,7 @@ impl Volume {
     pub(crate) fn report_read_in<'a>(&'a self, cred: &'a Cred, dir: Ino, ino: Ino) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let shared = &self.client.shared;
-            if !shared.servers.reports_reads() || !self.client.is_authenticated() {
-                return Ok(());
-            }
-
-            let epoch = (!self.is_live()).then(|| self.epoch());
-            let scope = Scope { group: self.info.group, volume: self.info.id, epoch, tag: tag_in(cred.pid) };
+            let Some(scope) = self.report_scope(cred.pid) else { return Ok(()) };
             let minute = shared.parts.clock.now().secs / 60;
             let Some(awaited) = shared.read_reports.admit(scope, (dir, ino), minute) else { return Ok(()) };
 
@@ -142,6 +164,35 @@ impl Volume {
             shared.read_reports.acknowledge(scope, (dir, ino), started.elapsed());
             Ok(())
         })
+    }
+
+    /// Reports that an endpoint answers a caller without a key from the version `ino`, as a read of this client's user
+    /// from that address. It does not wait, because such an endpoint outlasts an outage of the cluster.
+    #[doc(hidden)]
+    pub fn report_anonymous_call(&self, from: IpAddr, ledger: Ino, ino: Ino) {
+        let shared = &self.client.shared;
+        let Some(origins) = shared.servers.origins() else { return };
+
+        let minute = shared.parts.clock.now().secs / 60;
+        if let Some(origin) = shared.read_reports.admit_call(self.info.id, ino, from, minute) {
+            self.queue_read(origins.tag(origin.to_string()), ledger, ino);
+        }
+    }
+
+    pub(crate) fn queue_read(&self, pid: u32, dir: Ino, ino: Ino) {
+        if let Some(scope) = self.report_scope(pid) {
+            self.client.shared.read_reports.0.lock().queues.entry(scope).or_default().insert((dir, ino));
+        }
+    }
+
+    /// `None` if this client reports no reads.
+    fn report_scope(&self, pid: u32) -> Option<Scope> {
+        if !self.client.shared.servers.reports_reads() || !self.client.is_authenticated() {
+            return None;
+        }
+
+        let epoch = (!self.is_live()).then(|| self.epoch());
+        Some(Scope { group: self.info.group, volume: self.info.id, epoch, tag: tag_in(pid) })
     }
 }
 

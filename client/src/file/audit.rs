@@ -28,7 +28,12 @@ impl File {
         };
         if may_be_released || shared.servers.is_guarded(handle.volume.info.space) {
             let (dir, ino) = self.former_ledger().map_or((dir, self.ino()), |ledger| (ledger, ledger));
-            handle.volume.report_read_in(&handle.cred, dir, ino).await?;
+            if handle.is_audited.load(Ordering::Relaxed) {
+                handle.volume.queue_read(handle.cred.pid, dir, ino);
+            } else {
+                handle.volume.report_read_in(&handle.cred, dir, ino).await?;
+                handle.is_audited.store(true, Ordering::Relaxed);
+            }
         }
         handle.audited_period.store(period, Ordering::Relaxed);
         Ok(())

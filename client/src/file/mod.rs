@@ -26,7 +26,7 @@ mod write;
 mod write_through;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
+use std::sync::atomic::{AtomicBool, AtomicI64};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -74,6 +74,8 @@ struct Handle {
     page_losses: u64,
     /// When a read was last reported to the audit trail.
     audited_period: AtomicI64,
+    /// Whether one has been. Later reads do not wait for their reports.
+    is_audited: AtomicBool,
     erasure: Mutex<ErasureCheck>,
 }
 
@@ -230,6 +232,7 @@ impl File {
                 reported: Mutex::new(reported),
                 page_losses,
                 audited_period: AtomicI64::new(i64::MIN),
+                is_audited: AtomicBool::new(false),
                 erasure: Mutex::new(ErasureCheck::at_open()),
             }),
         }

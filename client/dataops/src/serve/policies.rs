@@ -51,6 +51,14 @@ impl Policies {
     }
 }
 
+/// Where the audit trail records the calls of a version.
+pub(super) struct AuditTarget {
+    pub(super) volume: Volume,
+    pub(super) ledger: Ino,
+    /// The version's directory or, once that is retired, the ledger.
+    pub(super) dir: Ino,
+}
+
 /// One version. It may go on serving after it has left its path, or the endpoint has lost the right to look it up.
 pub(super) struct VersionWatch<'a> {
     fs: &'a Fs,
@@ -58,13 +66,14 @@ pub(super) struct VersionWatch<'a> {
     id: Id,
     /// Where it was last found.
     place: Option<(Volume, Ino)>,
+    ledger: Option<Ino>,
     is_at_path: bool,
     pub(super) governing: Governing,
 }
 
 impl<'a> VersionWatch<'a> {
     pub(super) fn new(fs: &'a Fs, path: &'a str, id: Id) -> VersionWatch<'a> {
-        VersionWatch { fs, path, id, place: None, is_at_path: false, governing: Governing::default() }
+        VersionWatch { fs, path, id, place: None, ledger: None, is_at_path: false, governing: Governing::default() }
     }
 
     pub(super) fn name(&self) -> String {
@@ -78,6 +87,7 @@ impl<'a> VersionWatch<'a> {
             found => found.ok().filter(|dir| dir.found.btime == self.id.created),
         };
         self.is_at_path = found.is_some();
+        self.ledger = found.as_ref().map(|dir| dir.found.parent).or(self.ledger);
 
         let gone = || Error::NotFound(format!("{} has been replaced", self.name()));
         let (volume, ino) = found.map(|dir| (dir.volume, dir.found.ino)).or(self.place.clone()).ok_or_else(gone)?;
@@ -105,6 +115,13 @@ impl<'a> VersionWatch<'a> {
 
     pub(super) fn is_governed(&self) -> bool {
         !self.governing.attached.is_empty() || !self.governing.strict.is_empty()
+    }
+
+    pub(super) fn audit_target(&self) -> Option<AuditTarget> {
+        let (volume, version) = self.place.clone()?;
+        let ledger = self.ledger?;
+        let dir = if self.is_at_path { version } else { ledger };
+        self.is_governed().then_some(AuditTarget { volume, ledger, dir })
     }
 
     /// Once its directory is gone, only its restriction or the record tells an erasure from a retirement.

@@ -1,7 +1,7 @@
 //! The running servers of one version, and the choice of one for a request.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -11,6 +11,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
 use super::health::Condition;
+use super::policies::AuditTarget;
 use super::supervisor::Id;
 use super::transport::Socket;
 
@@ -18,6 +19,8 @@ pub(super) struct Pool {
     pub(super) id: Id,
     /// The version's strict policies. They are set before it has a replica.
     pub(super) strict: RwLock<Vec<String>>,
+    /// Set while the version is governed.
+    pub(super) audited: RwLock<Option<AuditTarget>>,
     replicas: RwLock<Vec<Arc<Replica>>>,
     /// The replicas whose first start has neither succeeded nor failed.
     pub(super) untried: AtomicUsize,
@@ -54,7 +57,14 @@ pub(super) struct Lease {
 
 impl Pool {
     pub(super) fn new(id: Id, replicas: usize) -> Pool {
-        Pool { id, strict: RwLock::default(), replicas: RwLock::default(), untried: replicas.into(), turn: 0.into() }
+        Pool {
+            id,
+            strict: RwLock::default(),
+            audited: RwLock::default(),
+            replicas: RwLock::default(),
+            untried: replicas.into(),
+            turn: 0.into(),
+        }
     }
 
     pub(super) fn add(&self, replica: Arc<Replica>) {
@@ -67,6 +77,12 @@ impl Pool {
 
     pub(super) fn clear(&self) {
         self.replicas.write().clear();
+    }
+
+    pub(super) fn report_anonymous_call(&self, from: IpAddr) {
+        if let Some(target) = self.audited.read().as_ref() {
+            target.volume.report_anonymous_call(from, target.ledger, target.dir);
+        }
     }
 
     pub(super) fn needs_key(&self) -> bool {

@@ -139,6 +139,8 @@ impl Proxy {
             }
             if let Some(who) = &who {
                 self.keys.authorize(who, pool).await?;
+            } else {
+                pool.report_anonymous_call(peer.ip());
             }
         }
 

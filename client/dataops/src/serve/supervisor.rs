@@ -282,6 +282,7 @@ impl Keeper<'_> {
         version.refresh().await?;
         self.context.launch.proxy.policies.note(version);
         self.pool.strict.write().clone_from(&version.governing.strict);
+        *self.pool.audited.write() = version.audit_target();
         if version.is_governed() { model.make_private() } else { Ok(()) }
     }
 

@@ -22,6 +22,10 @@ fn an_endpoint_follows_approvals_policies_and_erasures() {
     let status = |headers: &str| endpoint.post("/", headers, "").status;
     endpoint.wait_for_version(ECHO, 2);
     assert_eq!(shell.run("stat -c %a .cache/serve/*; grep -c -e --strict warnings"), "700\n1");
+    wait_for("the record of a caller without a key", || {
+        let records = shell.json("weft audit --path /v/m/2 --json");
+        records.as_array().unwrap().iter().any(|record| record["action"] == "read" && record["protocol"] == "endpoint")
+    });
 
     shell.run("weft model protect /v/m champion --approvers r:admin");
     wait_for("the end of the unapproved version", || status("") == 503);
