@@ -89,10 +89,10 @@ impl Bucket {
 
     async fn description(&self, id: &str) -> S3Result<Option<Description>> {
         const MAX_BYTES: usize = 256 << 10;
-        let Some(mut file) = self.fs.open(format!("{}/{DESCRIPTION}", path_of(id))).await.found()? else {
+        let Some(file) = self.fs.open(format!("{}/{DESCRIPTION}", path_of(id))).await.found()? else {
             return Ok(None);
         };
-        Ok(serde_json::from_slice(&file.read_at(0, MAX_BYTES).await.s3()?).ok())
+        Ok(serde_json::from_slice(&file.handle().read_metadata_at(0, MAX_BYTES).await.s3()?).ok())
     }
 
     pub(crate) async fn upload<'a>(&'a self, key: &str, id: &'a str) -> S3Result<Upload<'a>> {

@@ -67,8 +67,8 @@ impl Comparison<'_> {
             for offset in (range.start..range.end).step_by(STEP) {
                 let len = (range.end - offset).min(STEP as u64) as usize;
                 // A file that cannot be read may be replaced, but never by one that cannot.
-                let wanted = old.read_at(offset, len).await?;
-                if !new.read_at(offset, len).await.is_ok_and(|found| found == wanted) {
+                let wanted = old.read_metadata_at(offset, len).await?;
+                if !new.read_metadata_at(offset, len).await.is_ok_and(|found| found == wanted) {
                     return Ok(false);
                 }
             }

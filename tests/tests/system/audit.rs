@@ -38,6 +38,16 @@ fn the_trail_names_exactly_the_readers() {
     assert_eq!(users(&admin, "read", "/v/risk/loans"), ["ada", "bob"]);
     assert_eq!(users(&admin, "read", "/open/loans"), ["ada"]);
 
+    admin.run(
+        "weft mkdir -m 777 /open/copies; weft snapshot create open@s
+        weft --credential bob restore /open/loans/1/all.csv --from s --to /open/copies/mine
+        weft stream create t; weft policy attach risk /streams/t; echo a | weft stream produce t
+        weft --credential cy stream show t; weft --credential cy stream list
+        weft --credential ada stream consume t --from-beginning",
+    );
+    assert_eq!(users(&admin, "read", "/open/loans"), ["ada", "bob"]);
+    assert_eq!(users(&admin, "read", "/streams/t"), ["ada"]);
+
     // The closed pipe ends the process in its last file, after the reads that are reported one by one.
     admin.run(
         "mkdir many last; for n in $(seq 70); do echo $n >many/$n; done; seq 100000 >last/big

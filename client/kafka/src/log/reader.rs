@@ -216,7 +216,7 @@ impl Reader {
         let slice = if offsets.is_empty() { None } else { self.locate(offsets.start, 0).await? };
         let Some(slice) = slice else { return Ok(None) };
 
-        let mut bytes = slice.read().await?;
+        let mut bytes = slice.read_unreported().await?;
         let mut found = Vec::new();
         while let Some(batch) = Batch::take(&mut bytes)? {
             found.extend(records::decode(&batch)?.flatten().filter(|record| offsets.contains(&record.offset)));
@@ -281,6 +281,13 @@ impl Slice {
 
     /// The batch that holds the offset, and those after it.
     pub async fn read(&self) -> Result<Bytes> {
+        let batches = self.read_unreported().await?;
+        self.file.report_read().await?;
+        Ok(batches)
+    }
+
+    /// For counting records, which the audit trail does not take for reading them.
+    async fn read_unreported(&self) -> Result<Bytes> {
         let mut bytes = super::segment::read(&self.file, self.overflow.as_ref(), self.range.clone()).await?;
         if bytes.len() < self.size() {
             return Err(Error::new(

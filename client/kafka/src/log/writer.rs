@@ -63,7 +63,7 @@ struct Witness {
 
 /// `None` if the bytes are in a tier that is down. They are no hole then, and appends need not wait for it.
 async fn read_witness(file: &File, position: u64, len: u64) -> Result<Option<Bytes>> {
-    match file.read_at(position, len as usize).await {
+    match file.read_metadata_at(position, len as usize).await {
         Err(error) if error.refusal().is_some_and(Refusal::is_offline) => Ok(None),
         read => Ok(Some(read?)),
     }
