@@ -75,7 +75,7 @@ impl Proposal {
     /// Approves, denies or withdraws it. An approval is final before the alias moves. If it is interrupted, the proposal
     /// stays pending, and approving it again completes it.
     pub async fn decide(&self, fs: &Fs, state: RequestState) -> Result<Proposal> {
-        let Request { id, path, .. } = &self.request;
+        let id = &self.request.id;
         // In any other case the cluster refuses, and says why.
         if state == RequestState::Approved && self.may_decide && self.request.state == RequestState::Pending.name() {
             Box::pin(self.approve_and_move(fs)).await?;
@@ -83,15 +83,7 @@ impl Proposal {
         fs.client().govern(Change::DecideProposal { id: *id, state }).await?;
 
         let found = list(fs).await?.into_iter().find(|proposal| proposal.request.id == *id);
-        let found =
-            found.ok_or_else(|| Error::NotFound(format!("proposal {id} was decided, but you no longer see it")))?;
-        if found.request.state != state.name() {
-            let alias = &self.alias;
-            return Err(Error::Conflict(format!(
-                "proposal {id} was approved already, and is now closed: check whether {path}@{alias} has moved"
-            )));
-        }
-        Ok(found)
+        found.ok_or_else(|| Error::NotFound(format!("proposal {id} was decided, but you no longer see it")))
     }
 
     async fn approve_and_move(&self, fs: &Fs) -> Result<()> {

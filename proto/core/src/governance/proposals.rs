@@ -1,7 +1,8 @@
 //! Proposals to move a [protected](super::protection) alias. They share their numbers with the requests for access.
 //!
 //! An approver's client records the approval, moves the alias, and closes the proposal. In between, the proposal is
-//! pending and has `decided_by`: it keeps its version from pruning, and can end only as approved.
+//! pending and has `decided_by`: it keeps its version from pruning, and cannot be denied. Only that approver can give
+//! it up, unless the alias is no longer protected.
 
 use super::change::{Context, invalid, refused};
 use super::requests::RequestState;
@@ -111,8 +112,12 @@ pub(super) fn create(cx: &mut Context<'_, '_>, change: &AliasMove) -> Result<(),
     let all = all(cx.out)?;
 
     let pending: Vec<_> = all.iter().filter(|old| old.user == user.id && old.state == RequestState::Pending).collect();
-    match pending.iter().find(|old| old.change.path == change.path && old.change.alias == change.alias) {
-        Some(old) if old.change == *change => return Ok(()),
+    if pending.iter().any(|old| old.change == *change) {
+        return Ok(());
+    }
+
+    let mut undecided = pending.iter().filter(|old| old.decided_by.is_empty());
+    match undecided.find(|old| old.change.path == change.path && old.change.alias == change.alias) {
         Some(old) => close(cx, (*old).clone(), RequestState::Revoked)?,
         None if pending.len() >= MAX_PENDING_PER_USER => {
             return Err(invalid(format!("you have {MAX_PENDING_PER_USER} pending proposals: revoke some")));
@@ -192,16 +197,32 @@ fn decidable(cx: &mut Context<'_, '_>, id: u64, state: RequestState) -> Result<P
 }
 
 fn close(cx: &mut Context<'_, '_>, mut proposal: Proposal, state: RequestState) -> Result<(), Fail> {
-    // Its alias may be moving, and the approval is in the audit trail.
+    proposal.state = state;
     if !proposal.decided_by.is_empty() {
-        proposal.state = RequestState::Approved;
-        cx.out.put(keys::site_proposal(proposal.id), codec::encode(&proposal));
+        // The audit trail has the approval already.
+        if state == RequestState::Approved {
+            cx.out.put(keys::site_proposal(proposal.id), codec::encode(&proposal));
+            return Ok(());
+        }
+        check_abandons(cx, &proposal)?;
+    }
+
+    proposal.decided_by = cx.user()?.name.clone();
+    store(cx, &proposal, state.name())
+}
+
+/// The alias of an approved proposal may be moving, which only its approver can rule out.
+fn check_abandons(cx: &mut Context<'_, '_>, proposal: &Proposal) -> Result<(), Fail> {
+    let Proposal { id, state, decided_by, change: AliasMove { slot, path_in_volume, alias, .. }, .. } = proposal;
+    let is_protected = protection::find(cx.out, *slot, path_in_volume, alias)?.is_some();
+    if *state == RequestState::Revoked && (!is_protected || cx.user()?.name == *decided_by) {
         return Ok(());
     }
 
-    proposal.state = state;
-    proposal.decided_by = cx.user()?.name.clone();
-    store(cx, &proposal, state.name())
+    Err(invalid(format!(
+        "proposal {id} is approved already, but its alias may not have moved: `weft access approve {id}` completes it, \
+         and only {decided_by} can revoke it"
+    )))
 }
 
 fn store(cx: &mut Context<'_, '_>, proposal: &Proposal, act: &str) -> Result<(), Fail> {

@@ -117,7 +117,10 @@ fn an_approval_is_final_before_the_alias_moves_and_can_be_resumed() {
     for id in [1, 2] {
         olga.fails(&format!("weft access approve {id}"), "is approved, but");
     }
-    admin.fails("weft access revoke 2", "approved already");
+    admin.fails("weft access revoke 1", "approved already");
+    olga.fails("weft access deny 1", "approved already");
+    admin.run("weft model propose /v/m a 2 -m newer");
+    assert_eq!(olga.json("weft access revoke 2 --json")["state"], "revoked");
 
     admin.run("weft policy set p --write 'r:admin | u:olga'");
     assert_eq!(olga.json("weft access approve 1 --json")["state"], "approved");
