@@ -263,7 +263,13 @@ impl File {
     /// # Errors
     /// As [`File::read_at`].
     pub async fn read_parts(&self, offset: u64, len: usize) -> Result<Vec<Bytes>> {
-        let parts = self.read_unreported(offset, len).await?;
+        let read = self.read_unreported(offset, len).await;
+        // Afterwards, because the read revalidates the file. An erasure also explains a denial.
+        if matches!(read, Ok(_) | Err(Error::Refused(Refusal::Denied))) {
+            self.check_not_erased().await?;
+        }
+
+        let parts = read?;
         if !parts.is_empty() {
             self.report_read().await?;
         }
@@ -275,13 +281,7 @@ impl File {
             return Err(Error::BadHandle { what: "reading" });
         }
         self.check_pages()?;
-
-        let read = self.handle.state.read(&self.handle.cred, &self.handle.reader, offset, len as u64).await;
-        // Afterwards, because the read revalidates the file. An erasure also explains a denial.
-        if matches!(read, Ok(_) | Err(Error::Refused(Refusal::Denied))) {
-            self.check_not_erased().await?;
-        }
-        read
+        self.handle.state.read(&self.handle.cred, &self.handle.reader, offset, len as u64).await
     }
 
     /// Writes at `offset`. Returns once the data is buffered; it is durable after [`File::flush`]. Waits while the

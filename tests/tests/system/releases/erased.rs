@@ -36,10 +36,11 @@ fn an_erasure_ends_a_download_and_a_retirement_does_not() {
     let shell = cluster.shell();
     shell.run("weft volume create v; for n in 1 2 3; do seq $n 500000 >f; weft dataset publish f /v/d; done");
 
-    // The full pipe holds the download after its first read.
+    // The full pipe holds the download after its first read, until its cached attributes have expired.
     let download = |version: u32, meanwhile: &str| {
         shell.run(&format!(
-            "(weft cat /v/d/{version}/f 2>said || :) | (read -r first; {meanwhile} </dev/null >&2; tail -n 1); cat said"
+            "(weft cat /v/d/{version}/f 2>said || :) | (read -r first; {meanwhile} </dev/null >&2; sleep 1; tail -n 1)
+            cat said"
         ))
     };
     assert_eq!(download(1, "weft dataset retire /v/d@1"), "500000");
