@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use weft_core::access::guard::{SourceCopies, VersionTrace};
+pub use weft_core::access::guard::{FoundVersion, SourceCopies, VersionPath, VersionTrace};
 use weft_core::entry::Cred;
 use weft_core::governance::erasures::Erasure;
 use weft_core::governance::hints::Birth;
@@ -67,19 +67,31 @@ impl Volume {
     ///
     /// # Errors
     /// As that; also below feature level 12.
-    pub async fn withhold_version(&self, cred: &Cred, dir: Ino, erasure: &Erasure, reason: &str) -> Result<()> {
-        self.ask(cred, VolumeAsk::Withhold { dir, erasure: erasure.clone(), reason: reason.into() }).await.map(drop)
+    pub async fn withhold_version(&self, cred: &Cred, at: &VersionPath, erasure: &Erasure, reason: &str) -> Result<()> {
+        self.ask(cred, VolumeAsk::WithholdAt { at: at.clone(), erasure: erasure.clone(), reason: reason.into() })
+            .await
+            .map(drop)
     }
 
-    /// Finds a version, also one that only snapshots or clones have. `None` below feature level 12.
+    /// Records in the audit trail what an erasure has left. For governors; needs feature level 12.
+    pub async fn note_incomplete_erasure(&self, cred: &Cred, at: &VersionPath, detail: String) -> Result<()> {
+        self.ask(cred, VolumeAsk::NoteIncomplete { at: at.clone(), detail }).await.map(drop)
+    }
+
+    /// Finds a version to erase, also a retired one or one of a deleted path. `None` below feature level 12.
     ///
     /// # Errors
     /// EACCES unless the caller governs the volume; ENOENT if the directory has never had that version; EIO if its
-    /// manifest cannot be read.
-    pub async fn trace_version(&self, cred: &Cred, dir: Ino, version: u64) -> Result<Option<VersionTrace>> {
+    /// manifest cannot be read, and is not skipped; EBUSY for a copy whose original must be erased instead.
+    pub async fn find_version(
+        &self,
+        cred: &Cred,
+        at: &VersionPath,
+        skips_unreadable: bool,
+    ) -> Result<Option<FoundVersion>> {
         loop {
-            match self.ask(cred, VolumeAsk::TraceVersion { dir, version }).await {
-                Ok(GovernAnswer::VersionTrace(trace)) => return Ok(Some(trace)),
+            match self.ask(cred, VolumeAsk::FindVersion { at: at.clone(), skips_unreadable }).await {
+                Ok(GovernAnswer::FoundVersion(found)) => return Ok(Some(*found)),
                 Ok(GovernAnswer::Erasing { more: true }) => {}
                 Ok(_) => return Err(unexpected()),
                 Err(error) if is_too_new(&error) => return Ok(None),

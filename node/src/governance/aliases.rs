@@ -36,13 +36,14 @@ pub(crate) async fn protections(
 
 impl Request<'_> {
     /// Refuses to move a protected alias for other users than its approvers, and to take its version away for anyone.
-    /// Also keeps the pins of releases, and the versions that other sites need.
+    /// Also keeps the pins of releases, the versions that other sites need, and the tombstones of retired ones.
     pub(crate) async fn check_protection(&self, group: &Group, cred: &mut Cred, op: &Op) -> Result<(), Refusal> {
         if let Op::Unpin { uid, id } = *op {
             return Box::pin(self.check_unpin(group, PinId { uid, id })).await;
         }
         for switch in op.switches() {
             Box::pin(self.check_other_sites(group, switch)).await?;
+            Box::pin(self.prepare_retirement(group, cred, switch)).await?;
         }
 
         if let Op::Switch(switch) = op {

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use serde::Deserialize;
 use tokio::time::Instant;
-use weft_core::access::guard::{ContentId, UnreadFile, VersionTrace, path_key};
+use weft_core::access::guard::{ContentId, FoundVersion, UnreadFile, path_key};
 use weft_core::limits::MAX_EXTENT;
 use weft_core::namespace::inode::ExtentBody;
 use weft_core::refusal::Refusal;
@@ -30,6 +30,7 @@ const MAX_CONTENTS: usize = 100;
 /// The most hashes during a search, and after it.
 const MAX_HASHES: u64 = 500_000;
 const KEPT_HASHES: usize = 10_000;
+const DIGEST_BYTES: usize = "sha256:".len() + 64;
 
 /// A file, and an offset in it.
 type ReadKey = (ContentId, u64);
@@ -135,12 +136,12 @@ impl Enforcer {
         Ok(())
     }
 
-    /// Adds the files that a manifest lists and, unless the trace has a source, those of its registration.
+    /// Adds the digest and the files of a manifest and, unless the trace has a source, those of its registration.
     /// One that is malformed or too long adds nothing. Returns false if it is still being read at the deadline.
     pub(super) async fn read_manifest(
         &self,
         file: &UnreadFile,
-        trace: &mut VersionTrace,
+        found: &mut FoundVersion,
         deadline: Instant,
     ) -> Result<bool, Refusal> {
         if file.size > READ_BYTES {
@@ -151,6 +152,11 @@ impl Enforcer {
         let Some(bytes) = self.hashes.join_read((file.id, 0), read, deadline).await? else { return Ok(false) };
         let Ok(manifest) = serde_json::from_slice::<Manifest>(&bytes) else { return Ok(true) };
 
+        if manifest.digest.len() == DIGEST_BYTES {
+            found.digest = manifest.digest;
+        }
+
+        let trace = &mut found.trace;
         if trace.sources.is_empty()
             && let Some(from) = manifest.registration
         {
@@ -199,6 +205,8 @@ async fn read_piece(copier: &Copier, file: &UnreadFile, offset: u64) -> Result<B
 
 #[derive(Deserialize)]
 struct Manifest {
+    #[serde(default)]
+    digest: String,
     registration: Option<Registration>,
     files: Vec<Entry>,
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
-use weft_core::access::guard::{self, ComparedFile, Target, VersionTrace};
+use weft_core::access::guard::{self, ComparedFile, Target, VersionPath, VersionSearch, VersionTrace};
 use weft_core::entry::{Command, Cred};
 use weft_core::governance::audit::MAX_TEXT;
 use weft_core::governance::erasures::Erasure;
@@ -50,12 +50,16 @@ impl Request<'_> {
         reason: String,
     ) -> Result<bool, Refusal> {
         let version = Name::parse(erasure.version.to_string())?;
-        let is_present = Box::pin(self.withhold(group, cred, dir, erasure, reason, ERASED)).await?;
+        let at = VersionPath::new(dir, erasure.version);
+        self.check_erases()?;
+        self.changeable_ledger(group, cred, dir).await?;
+        let is_present = Box::pin(self.withhold(group, cred, &at, erasure, reason, ERASED)).await?;
 
         let root = AsRoot { group, volume: self.volume };
         let trash = Name::parse(format!("trash-erased-{version}"))?;
         let staging = root.child(dir, &Name::parse(".staging")?).await?.ok_or(Refusal::NoEntry)?;
         if is_present {
+            Box::pin(self.keep_tombstone(group, &at)).await?;
             let note = format!("erase by {}", self.eraser(cred));
             let source = Source::Entry { parent: dir, name: version.clone() };
             let to_trash = Switch { parent: staging, name: trash.clone(), expect: Expect::Any, source, note };
@@ -71,41 +75,40 @@ impl Request<'_> {
         &self,
         group: &Arc<Group>,
         cred: &Cred,
-        dir: Ino,
+        at: &VersionPath,
         mut erasure: Erasure,
         reason: String,
         action: &'static str,
     ) -> Result<bool, Refusal> {
         self.check_erases()?;
         check_reason(&reason)?;
-        self.changeable_ledger(group, cred, dir).await?;
 
         let root = AsRoot { group, volume: self.volume };
-        let version = Name::parse(erasure.version.to_string())?;
-        let mut trace = VersionTrace::default();
-        if group.level()? >= FeatureLevel::REFERENCES {
-            let number = erasure.version;
-            trace = match group.read(|view| guard::trace_version(view, self.volume, dir, number)).await? {
-                Err(Refusal::NoEntry) => trace,
-                found => found?.0,
-            };
-        }
-        let is_present = root.child(dir, &version).await?.is_some();
+        let version = Name::parse(at.version.to_string())?;
+        let (path, trace, ledger) = if group.level()? >= FeatureLevel::REFERENCES {
+            let VersionSearch { found, path, is_mirrored, .. } = self.search_erasable(group, at).await?;
+            if is_mirrored {
+                return Err(Refusal::Mirrored);
+            }
+            (path, Some(found.trace), (!found.is_deleted).then_some(found.ledger))
+        } else {
+            (self.changeable_ledger(group, cred, at.dir).await?.path, None, Some(at.dir))
+        };
+        let is_present = match ledger {
+            Some(dir) => root.child(dir, &version).await?.is_some(),
+            None => false,
+        };
 
         erasure.tenant = self.tenant();
         erasure.time = self.enforcer.clock.now().secs;
         erasure.user = self.eraser(cred);
-        if is_present || trace.tree.is_some() && !trace.is_erased {
+        if is_present || trace.as_ref().is_some_and(|trace| !trace.is_erased) {
             // The records come first, because a repeated request may find nothing left to do.
             self.enforcer.reporter.change(Change::Erased(erasure)).await?;
-            let target = Target { epoch: None, ino: dir, name: Some(version.clone()) };
             let action = if is_present { action } else { ERASED };
-            if let Some(mut event) = self.event(group, &target, action, reason) {
-                event.user = self.eraser(cred);
-                self.record(event).await;
-            }
+            self.record_erasure(group, cred, format!("{path}/{version}"), action, reason).await;
         }
-        if let Some(tree) = trace.tree {
+        if let Some(tree) = trace.and_then(|trace| trace.tree) {
             Box::pin(restrict(group, self.volume, vec![(tree, Restriction::erased())])).await?;
         }
         Ok(is_present)
@@ -115,17 +118,58 @@ impl Request<'_> {
         if self.user.name.is_empty() { format!("uid {}", cred.uid) } else { self.user.name.clone() }
     }
 
-    pub(super) async fn trace_version(&self, group: &Group, dir: Ino, version: u64) -> Result<GovernAnswer, Refusal> {
-        self.check_erases()?;
-        group.level()?.require(FeatureLevel::REFERENCES)?;
-        let (mut trace, manifest) = group.read(|view| guard::trace_version(view, self.volume, dir, version)).await??;
-
-        if let Some(manifest) = manifest
-            && !self.enforcer.read_manifest(&manifest, &mut trace, Instant::now() + ROUND).await?
+    async fn record_erasure(&self, group: &Group, cred: &Cred, path: String, action: &str, detail: String) {
+        if let Some(mut event) = self.event(group, &Target { epoch: None, ino: Ino::ROOT, name: None }, action, detail)
         {
+            event.path = path;
+            event.user = self.eraser(cred);
+            self.record(event).await;
+        }
+    }
+
+    pub(super) async fn note_incomplete(
+        &self,
+        group: &Group,
+        cred: &Cred,
+        at: &VersionPath,
+        detail: &str,
+    ) -> Result<GovernAnswer, Refusal> {
+        let path = format!("{}/{}", self.search_erasable(group, at).await?.path, at.version);
+        let detail = detail[..detail.floor_char_boundary(MAX_TEXT)].to_string();
+        self.record_erasure(group, cred, path, "erasure-incomplete", detail).await;
+        Ok(GovernAnswer::Done)
+    }
+
+    pub(super) async fn find_version(
+        &self,
+        group: &Group,
+        at: &VersionPath,
+        skips_unreadable: bool,
+    ) -> Result<GovernAnswer, Refusal> {
+        let mut search = self.search_erasable(group, at).await?;
+        if !self.add_manifest(&mut search, skips_unreadable).await? {
             return Ok(GovernAnswer::Erasing { more: true });
         }
-        Ok(GovernAnswer::VersionTrace(trace))
+        Ok(GovernAnswer::FoundVersion(Box::new(search.found)))
+    }
+
+    /// An erasure holds in the whole space, so it must not reach the original by way of a copy.
+    async fn search_erasable(&self, group: &Group, at: &VersionPath) -> Result<VersionSearch, Refusal> {
+        self.check_erases()?;
+        let search = self.search_version(group, at).await?;
+        if let Some(original) = &search.original
+            && !search.found.trace.is_erased
+        {
+            let why = format!(
+                "this would also erase its original in volume {original}: erase it there, or retire it in this clone"
+            );
+            return Err(Refusal::InUse { why });
+        }
+        if at.epoch.is_some() && !search.found.is_deleted {
+            let why = "the path still exists outside the snapshot: erase the version there".into();
+            return Err(Refusal::InUse { why });
+        }
+        Ok(search)
     }
 
     /// Without a reason, only finds the files.
@@ -140,7 +184,8 @@ impl Request<'_> {
         self.check_erases()?;
         group.level()?.require(FeatureLevel::REFERENCES)?;
         if version.files.is_none() || !path.split('/').any(|name| name == "artifacts") {
-            let why = "they are no artifacts, or the version's manifest is missing, malformed or too long".into();
+            let why =
+                "they are no artifacts, or the version's manifest is missing, unreadable, malformed or too long".into();
             return Err(Refusal::Invalid { why });
         }
 

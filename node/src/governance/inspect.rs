@@ -181,13 +181,19 @@ impl Request<'_> {
                 let left = Box::pin(self.enforcer.snapshot_caches.expire_in(group, self.volume)).await?;
                 Ok(GovernAnswer::SnapshotCaches { expire_in_ms: left.as_micros().div_ceil(1000) as u64 })
             }
-            VolumeAsk::TraceVersion { dir, version } => Box::pin(self.trace_version(group, dir, version)).await,
+            VolumeAsk::TraceVersion { .. } | VolumeAsk::Withhold { .. } => {
+                Err(Refusal::Unsupported { what: "a version without its path".into() })
+            }
+            VolumeAsk::FindVersion { at, skips_unreadable } => {
+                Box::pin(self.find_version(group, &at, skips_unreadable)).await
+            }
+            VolumeAsk::NoteIncomplete { at, detail } => Box::pin(self.note_incomplete(group, cred, &at, &detail)).await,
             VolumeAsk::EraseSource { dir, path, version, reason } => {
                 Box::pin(self.erase_source(group, dir, &path, &version, reason)).await
             }
-            VolumeAsk::Withhold { dir, erasure, reason } => {
+            VolumeAsk::WithholdAt { at, erasure, reason } => {
                 group.level()?.require(FeatureLevel::REFERENCES)?;
-                Box::pin(self.withhold(group, cred, dir, erasure, reason, "release-withheld")).await?;
+                Box::pin(self.withhold(group, cred, &at, erasure, reason, "release-withheld")).await?;
                 Ok(GovernAnswer::Done)
             }
             VolumeAsk::CheckOpenFile { epoch, file, is_sealed, version } => {

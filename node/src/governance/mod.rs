@@ -28,6 +28,7 @@ mod products;
 mod report;
 mod snapshot_caches;
 mod task;
+mod tombstones;
 mod window;
 
 use std::sync::Arc;

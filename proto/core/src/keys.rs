@@ -299,6 +299,16 @@ pub(crate) fn restriction_change(space: SpaceId, position: u64) -> Bytes {
     Key::of(GUARDS).u64(space.0).u8(5).u64(position).done()
 }
 
+/// A retired version, by the hash of its ledger's path, its number, and the record of its publication.
+pub(crate) fn tombstone(space: SpaceId, path: u64, version: u64, volume: VolumeId, record: Ino) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(6).u64(path).u64(version).u64(volume.0).u64(record.0).done()
+}
+
+/// All that have had one path and number.
+pub(crate) fn tombstones(space: SpaceId, path: u64, version: u64) -> KeyRange {
+    prefixed(&Key::of(GUARDS).u64(space.0).u8(6).u64(path).u64(version).done())
+}
+
 /// The quota that the write leases of a volume have reserved.
 pub(crate) fn reserved(volume: VolumeId) -> Bytes {
     Key::of(RESERVED).u64(volume.0).done()

@@ -195,7 +195,7 @@ impl Step {
             Step::NoteRestrictions { .. } => FeatureLevel::REFERENCES,
             Step::RewindClock => FeatureLevel::HANDOVER,
             Step::IndexNames | Step::HoldSnapshot { .. } | Step::EndHold { .. } => FeatureLevel::REFERENCES,
-            Step::Restrict { .. } | Step::EraseFiles { .. } => FeatureLevel::REFERENCES,
+            Step::Restrict { .. } | Step::EraseFiles { .. } | Step::KeepTombstone(_) => FeatureLevel::REFERENCES,
             Step::Image(step) => step.level(),
             Step::SkipInodes { .. } | Step::Relocate { .. } | Step::Rebind { .. } => FeatureLevel::RECOVERY,
             Step::RemoveSessions { .. } => FeatureLevel::SCALE,

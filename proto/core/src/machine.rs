@@ -194,6 +194,9 @@ fn apply_own<'a>(
         Command::Step(Step::Restrict { volume, list }) => {
             return step_on(view, now, *volume, |tx| crate::namespace::restrictions::restrict(tx, list));
         }
+        Command::Step(Step::KeepTombstone(tombstone)) => {
+            return step_on(view, now, tombstone.volume, |tx| Ok(tombstone.store(tx)));
+        }
         Command::Step(Step::EraseFiles { volume, files }) => {
             return step_on(view, now, *volume, |tx| crate::access::guard::erase_files(tx, files));
         }

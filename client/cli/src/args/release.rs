@@ -259,6 +259,9 @@ Examples:
         /// Only list the affected releases, and what would still hold the bytes
         #[arg(long)]
         dry_run: bool,
+        /// Go on although a manifest is lost. The version's files in its run may then stay
+        #[arg(long, conflicts_with = "dry_run")]
+        skip_unreadable: bool,
     },
     /// Remove a version that no alias and no other release needs, and free its space
     #[command(after_help = "\

@@ -6,11 +6,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::Serialize;
-use weft_client::erasures::VersionTrace;
+use weft_client::erasures::{FoundVersion, VersionPath};
 use weft_client::fs::Fs;
 use weft_client::governance::governs;
 use weft_client::{Attr, Found, Ino, Refusal, Timestamp, Volume};
 
+use super::identity;
 use super::ledger::{Ledger, STAGING};
 use super::resolve::{self, Staging};
 use super::wanted::Wanted;
@@ -39,6 +40,8 @@ pub struct ErasePlan {
     pub holders: Vec<Holder>,
     /// What could not be checked or done.
     pub warnings: Vec<String>,
+    /// Those warnings which mean that copies of its files may stay readable.
+    pub incomplete: Vec<String>,
 }
 
 /// Something that holds bytes of a version.
@@ -80,6 +83,13 @@ pub struct Erasure {
     pub time: String,
 }
 
+impl ErasePlan {
+    pub(super) fn leave(&mut self, warning: String) {
+        self.warnings.push(warning.clone());
+        self.incomplete.push(warning);
+    }
+}
+
 impl HolderKind {
     /// In lower case.
     pub fn name(self) -> &'static str {
@@ -112,12 +122,12 @@ impl Erasure {
 impl Releases {
     /// What [`Releases::erase`] would do or, for a version that is gone, what still holds it. For governors.
     pub async fn plan_erase(&self, path: &str, version: u64) -> Result<ErasePlan> {
-        let ledger = self.ledger_to_erase(path).await?;
-        let manifest = legible(Manifest::read(&self.fs, &join(&ledger.path, version)).await)?;
-        let tree = ledger.tree(version).await?;
-        let mut plan = ledger.plan_erase(&tree, manifest.as_ref()).await?;
-        if let Some(trace) = &tree.trace {
-            Box::pin(ledger.erase_run_copies(trace, None, &mut plan)).await?;
+        let mut target = Box::pin(self.target(path, version)).await?;
+        let tree = Box::pin(target.tree()).await?;
+        let manifest = target.manifest(&tree).await?;
+        let mut plan = Box::pin(target.plan(&tree, manifest.as_ref())).await?;
+        if let Some(found) = &tree.found {
+            Box::pin(target.ledger.erase_run_copies(&found.trace, None, &mut plan)).await?;
         }
         Ok(plan)
     }
@@ -132,26 +142,28 @@ impl Releases {
     ///
     /// It waits up to ten seconds, until no client can open the files from its cache of a snapshot.
     pub async fn erase(&self, path: &str, version: u64, reason: &str) -> Result<ErasePlan> {
-        self.erase_with(path, version, reason, |_| {}).await
+        self.erase_with(path, version, reason, false, |_| {}).await
     }
 
-    /// As [`Releases::erase`], and calls `on_wait` before it waits.
+    /// As [`Releases::erase`], and calls `on_wait` before it waits. With `skips_unreadable`, a lost manifest is only
+    /// reported.
     pub async fn erase_with(
         &self,
         path: &str,
         version: u64,
         reason: &str,
+        skips_unreadable: bool,
         on_wait: impl Fn(Duration),
     ) -> Result<ErasePlan> {
-        let ledger = self.ledger_to_erase(path).await?;
+        let mut target = Target { skips_unreadable, ..Box::pin(self.target(path, version)).await? };
         let mut erasure = weft_client::releases::Erasure::default();
-        erasure.path = ledger.path.clone();
+        erasure.path = target.ledger.path.clone();
         erasure.version = version;
 
-        let (plan, volumes) = match Box::pin(self.remove_erased(&ledger, &mut erasure, reason)).await {
+        let (plan, volumes) = match Box::pin(self.remove_erased(&mut target, &mut erasure, reason)).await {
             Ok(removed) => removed,
             Err(error @ Error::NotFound(_)) => return Err(error),
-            Err(error) => return Err(Box::pin(ledger.leave_withheld(&erasure, reason, error)).await),
+            Err(error) => return Err(Box::pin(target.leave_withheld(&erasure, reason, error)).await),
         };
 
         for volume in volumes {
@@ -167,47 +179,69 @@ impl Releases {
     /// Fills in the digest. Also returns the volumes in whose spaces files may have become unreadable.
     async fn remove_erased(
         &self,
-        ledger: &Ledger,
+        target: &mut Target,
         erasure: &mut weft_client::releases::Erasure,
         reason: &str,
     ) -> Result<(ErasePlan, Vec<Volume>)> {
         let version = erasure.version;
+        let tree = Box::pin(target.tree()).await?;
+        let Target { ledger, at, .. } = &*target;
         let path = &ledger.path;
-        let tree = ledger.tree(version).await?;
-        if tree.born().is_none() && Erasure::find(&self.fs, path, version, None).await?.is_none() {
-            let remedy = "--dry-run lists what still holds its bytes";
+        let cred = self.fs.cred();
+        if tree.found.is_none() && tree.attr.is_none() && Erasure::find(&self.fs, path, version, None).await?.is_none()
+        {
+            let remedy = "--dry-run lists what still holds its bytes; to erase it, run `weft cluster upgrade` first";
             return Err(Error::NotFound(format!("{path}@{version} has been retired: {remedy}")));
         }
 
-        let manifest = legible(Manifest::read(&self.fs, &join(path, version)).await)?;
-        let described = legible(Info::read_with_provenance(&self.fs, &join(path, version)).await)?;
-        erasure.digest = manifest.as_ref().map(|manifest| manifest.info.digest.clone()).unwrap_or_default();
-        let mut plan = ledger.plan_erase(&tree, manifest.as_ref()).await?;
+        erasure.digest = tree.found.as_ref().map(|found| found.digest.clone()).unwrap_or_default();
+        let manifest = target.manifest(&tree).await?;
+        if let Some(manifest) = &manifest {
+            erasure.digest.clone_from(&manifest.info.digest);
+        }
+        let described = match target.reads_manifest(&tree) {
+            true => legible(Info::read_with_provenance(&self.fs, &join(path, version)).await)?,
+            false => None,
+        };
+        let mut plan = Box::pin(target.plan(&tree, manifest.as_ref())).await?;
 
         let mut volumes = Vec::new();
-        if let Some(trace) = &tree.trace {
-            // Only the version names its run, so its files go last. It is unreadable meanwhile.
-            if !trace.sources.is_empty() {
-                Box::pin(ledger.volume.withhold_version(self.fs.cred(), ledger.ino, erasure, reason)).await.at(path)?;
+        if let Some(FoundVersion { trace, .. }) = &tree.found {
+            // The version is unreadable while its run is searched.
+            if !trace.sources.is_empty() || tree.is_deleted() {
+                Box::pin(ledger.volume.withhold_version(cred, at, erasure, reason)).await.at(path)?;
             }
             volumes = Box::pin(ledger.erase_run_copies(trace, Some(reason), &mut plan)).await?;
             volumes.push(ledger.volume.clone());
         }
-        ledger.volume.erase_version(self.fs.cred(), ledger.ino, erasure, reason).await.at(path)?;
+        if !tree.is_deleted() {
+            ledger.volume.erase_version(cred, ledger.ino, erasure, reason).await.at(path)?;
+        }
 
+        if tree.found.is_some() {
+            for left in &plan.incomplete {
+                Box::pin(ledger.volume.note_incomplete_erasure(cred, at, left.clone())).await.at(path)?;
+            }
+        }
+
+        if target.skips_unreadable {
+            plan.warnings.push("any pins of its inputs stay: `weft snapshot delete --force` removes one".into());
+        }
+
+        let is_deleted = tree.is_deleted();
         if let Some(((info, provenance), attr)) = described.zip(tree.attr) {
             plan.warnings.extend(ledger.release_pins(&attr, &info, &provenance).await?);
         }
-        if let Err(error) = ledger.sweep_annotations().await {
+        if !is_deleted && let Err(error) = ledger.sweep_annotations().await {
             plan.warnings.push(format!("annotations of the version stay until the path's next retire: {error}"));
         }
 
         // An entry may describe the erased version, so it must not stay as it is.
         let catalog = Catalog::new(self.fs.clone());
-        if !catalog.refresh(path).await.is_empty() && optional(catalog.remove(path).await)?.is_some() {
+        if !is_deleted && !catalog.refresh(path).await.is_empty() && optional(catalog.remove(path).await)?.is_some() {
             plan.warnings.push(format!("{path} was taken out of the catalog: `weft catalog add` lists it again"));
         }
-        if tree.trace.is_some() {
+        if tree.found.is_some() {
             plan.warnings.extend(Box::pin(catalog.refresh_copies(&ledger.volume, ledger.ino, version)).await?);
         }
         Ok((plan, volumes))
@@ -225,18 +259,58 @@ impl Releases {
         Ok(Ledger { fs: self.fs.clone(), path, volume: dir.volume, ino: dir.found.ino, kind: self.kind, created })
     }
 
-    async fn ledger_to_erase(&self, path: &str) -> Result<Ledger> {
-        let ledger = self.ledger_to_govern(path).await?;
+    async fn target(&self, path: &str, version: u64) -> Result<Target> {
+        let mut target = match permitted(optional(self.ledger_to_govern(path).await))?.flatten() {
+            Some(ledger) => {
+                let at = VersionPath::new(ledger.ino, version);
+                Target { is_open: ledger.volume.is_live(), ledger, at, skips_unreadable: false }
+            }
+            None => self.target_from_above(path, version).await?,
+        };
+
+        let ledger = &mut target.ledger;
         let caller = self.fs.client().governance().await?.caller;
         if caller.is_some_and(|caller| !governs(&caller, ledger.volume.info().tenant)) {
             let why = "only the roles admin and governance erase a version, each in its own tenant".into();
             return Err(weft_client::Error::from(Refusal::NotTrusted { why }).into());
         }
-        if !ledger.volume.is_live() {
-            return Err(Error::Invalid(format!("{} is in a snapshot, which can only be deleted whole", ledger.path)));
+        if ledger.volume.is_snapshot_dir() {
+            return Err(Error::NotFound(format!("nothing is published at {path}")));
         }
-        Ok(ledger)
+        if !ledger.volume.is_live() {
+            target.at.epoch = Some(ledger.volume.epoch());
+            ledger.volume = self.fs.client().volume_by_id(ledger.volume.id()).await?;
+        }
+        Ok(target)
     }
+
+    /// For a path that is deleted, or closed to the governor. The leader follows the rest of it.
+    async fn target_from_above(&self, path: &str, version: u64) -> Result<Target> {
+        let given = path::normalize(path)?;
+        let mut above = given.as_str();
+        while !above.is_empty() && permitted(optional(self.fs.metadata(above).await))?.flatten().is_none() {
+            above = path::split(above).0;
+        }
+
+        let dir = self.fs.locate(join(above, "")).await?;
+        let mut at = VersionPath::new(dir.found.ino, version);
+        at.below = given[above.len()..].to_string();
+
+        let top = path::canonicalize(&self.fs, &join(above, "")).await?;
+        let path = format!("{}{}", top.trim_end_matches('/'), at.below);
+        let created = dir.found.btime;
+        let ledger = Ledger { fs: self.fs.clone(), path, volume: dir.volume, ino: at.dir, kind: self.kind, created };
+        Ok(Target { ledger, at, is_open: false, skips_unreadable: false })
+    }
+}
+
+/// The version that a governor has named.
+struct Target {
+    ledger: Ledger,
+    at: VersionPath,
+    /// Whether the path leads to a ledger of the live volume. If not, only [`Target::tree`] finds the ledger's inode.
+    is_open: bool,
+    skips_unreadable: bool,
 }
 
 /// The directory of a version.
@@ -246,32 +320,103 @@ struct Tree {
     /// `None` once it is gone from this volume.
     attr: Option<Attr>,
     /// `None` below feature level 12.
-    trace: Option<VersionTrace>,
+    found: Option<FoundVersion>,
 }
 
 impl Tree {
+    fn is_deleted(&self) -> bool {
+        self.found.as_ref().is_some_and(|found| found.is_deleted)
+    }
+
     fn born(&self) -> Option<Timestamp> {
-        let traced = self.trace.as_ref().and_then(|trace| trace.tree);
+        let traced = self.found.as_ref().and_then(|found| found.trace.tree);
         self.attr.as_ref().map(|attr| attr.btime).or(traced.map(|tree| tree.time))
     }
 }
 
-impl Ledger {
+impl Target {
     /// Makes the version of a failed erasure unreadable. Returns the error to report, which says so if that worked.
     async fn leave_withheld(&self, erasure: &weft_client::releases::Erasure, reason: &str, cause: Error) -> Error {
-        if self.volume.withhold_version(self.fs.cred(), self.ino, erasure, reason).await.is_err() {
+        let Ledger { fs, volume, path, .. } = &self.ledger;
+        if volume.withhold_version(fs.cred(), &self.at, erasure, reason).await.is_err() {
             return cause;
         }
+        if let Err(error) = volume.note_incomplete_erasure(fs.cred(), &self.at, cause.to_string()).await {
+            tracing::warn!(%error, "the audit trail does not show that the erasure is incomplete");
+        }
 
-        let state = format!("{}@{} is unreadable, but its erasure is incomplete", self.path, erasure.version);
         Error::Conflict(format!(
-            "{state}, and files in its run may remain. Erase it again once this is resolved: {cause}"
+            "{path}@{} is unreadable, but its erasure is incomplete, and files in its run may remain. Erase it again \
+             once this is resolved, or with --skip-unreadable if a manifest is lost for good: {cause}",
+            erasure.version
         ))
     }
 
-    async fn tree(&self, version: u64) -> Result<Tree> {
-        let traced = Box::pin(self.volume.trace_version(self.fs.cred(), self.ino, version)).await;
-        let trace = optional(traced.at(&self.path))?.flatten();
+    async fn tree(&mut self) -> Result<Tree> {
+        let Ledger { fs, volume, path, .. } = &self.ledger;
+        let version = self.at.version;
+        let found = Box::pin(volume.find_version(fs.cred(), &self.at, self.skips_unreadable)).await;
+        let Some(found) = optional(found.at(path))? else {
+            let unknown = if self.is_open { "" } else { ", or you may not reach its volume" };
+            return Err(Error::NotFound(format!("{path} has no version {version}{unknown}")));
+        };
+
+        match &found {
+            Some(found) => self.ledger.ino = found.ledger,
+            None if self.is_open => {}
+            None => {
+                let remedy = "erasing there needs `weft cluster upgrade`";
+                return Err(Error::NotFound(format!("{path} is absent, closed to you or in a snapshot: {remedy}")));
+            }
+        }
+        self.ledger.tree(version, found).await
+    }
+
+    /// The path of a deleted ledger may lead to another one.
+    fn reads_manifest(&self, tree: &Tree) -> bool {
+        !tree.is_deleted() && !self.skips_unreadable
+    }
+
+    async fn manifest(&self, tree: &Tree) -> Result<Option<Manifest>> {
+        if !self.reads_manifest(tree) {
+            return Ok(None);
+        }
+        legible(Manifest::read(&self.ledger.fs, &join(&self.ledger.path, tree.version)).await)
+    }
+
+    async fn plan(&self, tree: &Tree, manifest: Option<&Manifest>) -> Result<ErasePlan> {
+        let mut plan = ErasePlan { path: self.ledger.path.clone(), version: tree.version, ..ErasePlan::default() };
+        match self.ledger.plan_erase(tree, manifest, &mut plan).await {
+            // It reads the manifests of other releases.
+            Err(error) if self.skips_unreadable => plan.warnings.push(format!("the lists are partial: {error}")),
+            listed => listed?,
+        }
+
+        let Some(found) = &tree.found else {
+            let remedy = "run `weft cluster upgrade`, and erase it again";
+            plan.leave(format!("its copies in snapshots, clones and runs stay readable: {remedy}"));
+            return Ok(plan);
+        };
+        if found.trace.tree.is_none() {
+            let why = "it was removed below feature level 12 or at another site";
+            plan.leave(format!("{why}: any copies in its run, in mirrors and in backups stay readable"));
+        }
+        if found.has_namesakes {
+            let remedy = "erase that by its path in a snapshot, if one has it";
+            plan.warnings.push(format!("a deleted release had the same path and number, and is not erased: {remedy}"));
+        }
+        Ok(plan)
+    }
+}
+
+impl Ledger {
+    async fn tree(&self, version: u64, found: Option<FoundVersion>) -> Result<Tree> {
+        if let Some(FoundVersion { trace, is_deleted, .. }) = &found {
+            let attr = if *is_deleted { None } else { permitted(optional(self.version_dir(version).await))?.flatten() };
+            // No directory has the number 0.
+            let ino = trace.tree.map_or(Ino(0), |tree| tree.ino);
+            return Ok(Tree { version, ino, attr, found });
+        }
 
         let trash = join(&join(&self.path, STAGING), format!("trash-erased-{version}"));
         let attr = match optional(self.version_dir(version).await)? {
@@ -279,28 +424,19 @@ impl Ledger {
             attr => attr,
         };
         if let Some(attr) = attr {
-            return Ok(Tree { version, ino: attr.ino, attr: Some(attr), trace });
-        }
-        if let Some(tree) = trace.as_ref().and_then(|trace| trace.tree) {
-            return Ok(Tree { version, ino: tree.ino, attr: None, trace });
+            return Ok(Tree { version, ino: attr.ino, attr: Some(attr), found });
         }
 
         let last = permitted(self.last_record_of(version).await)?.flatten();
         let ino = last.and_then(|(_, record)| record.removed_directory());
-        // No copy is left, and the history is closed to this governor. No directory has the number 0.
-        let ino = ino.or(trace.as_ref().map(|_| 0));
         let ino = ino.ok_or_else(|| Error::NotFound(format!("{} has no version {version}", self.path)))?;
-        Ok(Tree { version, ino: Ino(ino), attr: None, trace })
+        Ok(Tree { version, ino: Ino(ino), attr: None, found })
     }
 
-    async fn plan_erase(&self, tree: &Tree, manifest: Option<&Manifest>) -> Result<ErasePlan> {
-        let mut plan = ErasePlan { path: self.path.clone(), version: tree.version, ..ErasePlan::default() };
-        plan.aliases = permitted(self.names().await)?.unwrap_or_default().aliases_of(tree.version);
-        self.find_descendants(tree, manifest, &mut plan).await?;
-
-        if tree.trace.is_none() {
-            let remedy = "run `weft cluster upgrade`, and erase it again";
-            plan.warnings.push(format!("its copies in snapshots, clones and runs stay readable: {remedy}"));
+    async fn plan_erase(&self, tree: &Tree, manifest: Option<&Manifest>, plan: &mut ErasePlan) -> Result<()> {
+        if !tree.is_deleted() {
+            plan.aliases = permitted(self.names().await)?.unwrap_or_default().aliases_of(tree.version);
+            self.find_descendants(tree, manifest, plan).await?;
         }
 
         let relatives = self.volume.relatives().await.at(&self.path)?;
@@ -325,7 +461,7 @@ impl Ledger {
                 plan.warnings.push(format!("the version is damaged or gone, or you may not read it: {unknown}"));
             }
         }
-        Ok(plan)
+        Ok(())
     }
 
     /// Breadth first.
@@ -361,14 +497,20 @@ impl Ledger {
         let name = &volume.info().name;
         // A clone numbers its versions and its inodes by itself.
         let is_it = |found: &Attr| {
-            found.ino == tree.ino && tree.born().map_or(tree.trace.is_none(), |born| born == found.btime)
+            found.ino == tree.ino && tree.born().map_or(tree.found.is_none(), |born| born == found.btime)
         };
+        let traced = tree.found.as_ref().and_then(|found| found.trace.tree);
         let has_tree = async |volume: &Volume| match volume
             .lookup(cred, self.ino, path::name(&tree.version.to_string())?)
             .await
             .at(name)
         {
             Err(error) if error.is_gone() || matches!(error.refusal(), Some(Refusal::NotDirectory { .. })) => Ok(false),
+            // The ledger's mode may deny the lookup.
+            Err(error) if error.refusal() == Some(&Refusal::Denied) => match traced {
+                Some(birth) => identity::has(&self.fs, volume, birth).await,
+                None => Err(error),
+            },
             found => Result::<_>::Ok(matches!(found?, Found::Inode(attr) if is_it(&attr))),
         };
 

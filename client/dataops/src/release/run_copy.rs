@@ -37,9 +37,11 @@ impl Ledger {
         paths.dedup();
         if paths.is_empty() && trace.tree.is_some() {
             if let Some(source) = trace.sources.first() {
-                plan.warnings.push(format!("files in {source} stay: that is no run or logged model of this cluster"));
-            } else if trace.files.is_none() && !trace.is_erased {
-                plan.warnings.push("its manifest is missing, malformed or too long: any files in its run stay".into());
+                plan.leave(format!("files in {source} stay: that is no run or logged model of this cluster"));
+            } else if trace.files.is_none() {
+                plan.leave(
+                    "its manifest is missing, unreadable, malformed or too long: any files in its run stay".into(),
+                );
             }
         }
 
@@ -61,12 +63,12 @@ impl Ledger {
             if let Some(why) = left {
                 is_found = true;
                 plan.holders.push(Holder { kind: HolderKind::Input, name: path.clone() });
-                plan.warnings.push(format!("files in {path} stay: {why}"));
+                plan.leave(format!("files in {path} stay: {why}"));
             }
         }
 
         if !(is_found || paths.is_empty() || trace.is_erased) {
-            plan.warnings.push(format!("its files were not found in {}: they may have moved", paths.join(" or ")));
+            plan.leave(format!("its files were not found in {}: they may have moved", paths.join(" or ")));
         }
         Ok(volumes)
     }

@@ -132,6 +132,7 @@ code_enum!(Step {
     182 => Rebind { volume, change },
     183 => Restrict { volume, list },
     115 => EraseFiles { volume, files },
+    116 => KeepTombstone(tombstone),
     190 => Image(step),
     200 => Mirror { volume, step },
     210 => Locate { space, step },

@@ -2,7 +2,8 @@
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
 use crate::access::guard::{
-    ComparedFile, DirLookup, ErasedPage, Junction, Junctions, LiftAsk, Product, SourceCopies, VersionTrace,
+    ComparedFile, DirLookup, ErasedPage, FoundVersion, Junction, Junctions, LiftAsk, Product, SourceCopies, Tombstone,
+    VersionPath, VersionTrace,
 };
 use crate::governance::audit::{AuditArchive, Event, RingDates, RingIndex};
 use crate::governance::catalog::{CatalogEntry, ReplacedVolume};
@@ -142,6 +143,9 @@ code_enum!(VolumeAsk {
     119 => IsErased(tree),
     120 => ErasedPage { epoch, dir, after },
     121 => SnapshotCaches,
+    122 => FindVersion { at, skips_unreadable },
+    123 => WithholdAt { at, erasure, reason },
+    124 => NoteIncomplete { at, detail },
     172 => Cover { policy, dry_run },
     173 => BindRoot { policy, user, map_version },
     174 => NestedVolumes { map_version },
@@ -185,6 +189,7 @@ code_enum!(GovernAnswer {
     118 => IsErased(is_erased),
     120 => ErasedPage(page),
     121 => SnapshotCaches { expire_in_ms },
+    122 => FoundVersion(found),
     172 => Volumes(all),
     161 => LiftRequests(requests),
     162 => Products { list, next },
@@ -199,6 +204,9 @@ code_struct!(Restriction { inherited, is_erased });
 code_struct!(RestrictionSummary { position, policies, has_erasures });
 code_struct!(Birth { ino, time });
 code_struct!(VersionTrace { tree, is_erased, sources, files });
+code_struct!(VersionPath { epoch, dir, below, version });
+code_struct!(FoundVersion { trace, digest, ledger, is_deleted, has_namesakes });
+code_struct!(Tombstone { volume, slot, path, version, record, found });
 code_struct!(ComparedFile { birth, contents, entry });
 code_struct!(ErasedPage { versions, next });
 code_struct!(SourceCopies { holders, has_changed_files });

@@ -12,7 +12,9 @@ use super::proposals::Proposal;
 use super::protection::Protection;
 use super::requests::AccessRequest;
 use super::{Change, Expr, Rules};
-use crate::access::guard::{DirLookup, ErasedPage, Junctions, LiftAsk, Product, SourceCopies, VersionTrace};
+use crate::access::guard::{
+    DirLookup, ErasedPage, FoundVersion, Junctions, LiftAsk, Product, SourceCopies, VersionPath, VersionTrace,
+};
 use crate::access::principal::Principal;
 use crate::codec::{self, CodecError};
 use crate::ids::{Epoch, Ino, SlotId, SpaceId, VolumeId};
@@ -98,13 +100,18 @@ pub enum VolumeAsk {
     SnapshotCaches,
     /// Refused, because its answer has no bound: use `ErasedPage`.
     ErasedVersions { epoch: Option<Epoch>, dir: Ino },
-    /// `VersionTrace`; see [`crate::access::guard::trace_version`]. Governors only; needs feature level 12.
-    /// The answer is `Erasing` while the manifest is being read.
+    /// `FoundVersion`, or `Erasing` while the manifest is being read. Governors only; needs feature level 12.
+    FindVersion { at: VersionPath, skips_unreadable: bool },
+    /// `Done`. Audits what an erasure has left. Governors only; needs feature level 12.
+    NoteIncomplete { at: VersionPath, detail: String },
+    /// Refused: use `FindVersion`.
     TraceVersion { dir: Ino, version: u64 },
     /// `SourceCopies`; see [`crate::access::guard::find_source`]. With a reason, the files are erased. Governors only;
     /// needs feature level 12. The answer is `Erasing` while files remain to be hashed.
     EraseSource { dir: Ino, path: String, version: Box<VersionTrace>, reason: Option<String> },
     /// `Done`. The first step of `Erase`: the version becomes unreadable, and keeps its files. Needs feature level 12.
+    WithholdAt { at: VersionPath, erasure: Erasure, reason: String },
+    /// Refused: use `WithholdAt`.
     Withhold { dir: Ino, erasure: Erasure, reason: String },
     /// `IsErased`, for the directory of a version, which need not exist any more. It needs no permission.
     IsErased(Birth),
@@ -217,6 +224,8 @@ pub enum GovernAnswer {
     SnapshotCaches { expire_in_ms: u64 },
     /// Where a version is, and where it came from.
     VersionTrace(VersionTrace),
+    /// A version to erase.
+    FoundVersion(Box<FoundVersion>),
     /// As they were before the request.
     SourceCopies(SourceCopies),
     /// For [`VolumeAsk::IsErased`].

@@ -332,7 +332,7 @@ pub fn is_write(command: &Command) -> bool {
         Command::Op { op, .. } => !matches!(op, Op::Share { .. } | Op::Lock { .. } | Op::Held { .. }),
         Command::SetQuota { .. }
         | Command::SetSoftLimits { .. }
-        | Command::Step(Step::Restrict { .. } | Step::EraseFiles { .. })
+        | Command::Step(Step::Restrict { .. } | Step::EraseFiles { .. } | Step::KeepTombstone(_))
         | Command::Step(Step::Rebind { .. } | Step::Mirror { .. } | Step::HoldSnapshot { .. }) => true,
         _ => false,
     }

@@ -167,6 +167,8 @@ pub enum Step {
         /// The hold.
         hold: Box<SnapshotHold>,
     },
+    /// Keeps what an erasure needs of a version that is about to leave its ledger.
+    KeepTombstone(Box<crate::access::guard::Tombstone>),
 }
 
 /// Background work queued in a group's records.

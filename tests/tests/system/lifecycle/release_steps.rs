@@ -123,6 +123,11 @@ impl Chooser<'_> {
 
     pub(super) fn erase(&mut self) -> Option<Step> {
         let (version, number) = self.version(DATASETS)?;
+        // A clone would refuse a version of its origin.
+        if self.volume != MAIN && !self.model.facts.erased.contains(&number) {
+            return None;
+        }
+
         self.contents().datasets.versions.remove(&version);
         self.model.facts.erased.insert(number);
         let command = format!("weft dataset erase {}@{version} --reason asked", self.path(DATASETS));

@@ -67,7 +67,15 @@ fn the_files_in_the_run_go_too_although_the_governor_may_not_read_them() {
     // It has the name and the size of one of the version's files, and is older than the version.
     assert_eq!(admin.run(&format!("weft ls /v/{run}")), "notes");
     admin.fails(&format!("weft cat /v/.snapshot/s/{run}/weights"), "erased");
-    assert_eq!(maria.json("weft model erase /v/m@1 --dry-run --json")["holders"][0]["name"], "v@s");
+    let plan = maria.json("weft model erase /v/m@1 --dry-run --json");
+    assert_eq!(plan["holders"][0]["name"], "v@s");
+    assert_eq!(plan["complete"], false);
+    assert!(admin.run("weft audit --path /v/m").contains("erasure-incomplete"));
+
+    admin.run(
+        "weft mkdir -m 700 /private; weft model publish f /private; weft user add olga --role governance --out olga
+        WEFT_CREDENTIAL=olga weft model erase /private@1 --reason asked; ! weft stat /private/1",
+    );
 }
 
 #[test]
@@ -86,4 +94,19 @@ fn an_unreadable_file_in_the_run_fails_the_erasure_and_a_repeat_finishes_it() {
 
     shell.run(&format!("weft put f {run}/weights; weft model erase /v/m@1 --reason asked"));
     assert_eq!(shell.run(&format!("weft ls {run}")), "");
+
+    // Only tombstones lead to the run: that of a retired version, and that of a deleted path.
+    for (version, then) in [(2, "true"), (3, "weft model delete /v/m")] {
+        shell.run(&format!(
+            "weft put f {run}/weights; weft model publish weft:{run} /v/m; weft model retire /v/m@{version}; {then}"
+        ));
+        assert_eq!(shell.json(&format!("weft model erase /v/m@{version} --reason asked --json"))["complete"], true);
+        assert_eq!(shell.run(&format!("weft ls {run}")), "");
+    }
+
+    shell.run("mkdir many; seq 200 | split -l 1 - many/lost-; weft model publish many /v/n");
+    assert_eq!(flip(&cluster.nodes[0].directory.join("data/chunks/segments"), b"lost-gz"), 1);
+    shell.fails("weft model erase /v/n@1 --reason asked", "--skip-unreadable");
+    assert_eq!(shell.json("weft model erase /v/n@1 --reason asked --skip-unreadable --json")["complete"], false);
+    shell.run("! weft stat /v/n/1");
 }

@@ -94,6 +94,7 @@ fn a_governor_erases_a_version_that_it_may_not_even_read() {
     ben.run("weft model publish f /m --input /data/d@2 --input /data/f; weft report publish f /r --input /m@1");
 
     ben.fails("weft dataset erase /data/d@2 --reason x", "only the roles admin and governance");
+    admin.fails("weft dataset erase /try/d@2 --reason rehearsal", "its original in volume data");
     let plan = admin.json("weft dataset erase /data/d@2 --dry-run --json");
     let kinds: Vec<_> = plan["holders"].as_array().unwrap().iter().map(|each| each["kind"].clone()).collect();
     assert_eq!(json!(kinds), json!(["snapshot", "pin", "clone", "version"]));
@@ -110,6 +111,10 @@ fn a_governor_erases_a_version_that_it_may_not_even_read() {
     admin.run("weft dataset publish d /data/d; weft dataset publish d /data/d");
     assert!(ben.run("weft lineage /r@1").contains("/data/d@2 (dataset, erased by maria at 2"));
     assert_eq!(ben.json("weft lineage /m@1 --json")["nodes"][1]["erased"]["by"], "maria");
+
+    assert!(admin.run("weft dataset erase /data/d@1 --dry-run 2>&1").contains("the same path and number"));
+    admin.run("weft dataset erase /data/.snapshot/s/d@1 --reason former; weft cat /data/d/1/new");
+    admin.fails("weft cat /data/.snapshot/s/d/1/part/aa", "erased");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -63,13 +63,14 @@ pub(super) async fn erase(
     path: &str,
     version: u64,
     reason: Option<&str>,
+    skips_unreadable: bool,
     json: bool,
 ) -> Result<(), Failure> {
     let on_wait = |left: Duration| {
         output::note(format!("waiting {:.1} s until clients' caches of snapshots have expired", left.as_secs_f64()));
     };
     let plan = match reason {
-        Some(reason) => releases.erase_with(path, version, reason, on_wait).await,
+        Some(reason) => releases.erase_with(path, version, reason, skips_unreadable, on_wait).await,
         None => releases.plan_erase(path, version).await,
     };
     let plan = plan.doing("erase")?;
@@ -77,6 +78,7 @@ pub(super) async fn erase(
 
     let mut shown = json!(plan);
     shown["erased"] = json!(reason.is_some());
+    shown["complete"] = json!(plan.incomplete.is_empty());
     print(json, &shown, || erasure(&plan, if reason.is_some() { "erased" } else { "would erase" }))
 }
 

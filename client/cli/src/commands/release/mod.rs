@@ -129,8 +129,8 @@ async fn dispatch(releases: &Releases, command: ReleaseCommand, json: bool) -> R
         ReleaseCommand::Propose { path, alias, version, message } => {
             govern::propose(releases, &path, &alias, &version, &message, json).await
         }
-        ReleaseCommand::Erase { release: (path, version), reason, dry_run } => {
-            govern::erase(releases, &path, version, reason.as_deref().filter(|_| !dry_run), json).await
+        ReleaseCommand::Erase { release: (path, version), reason, dry_run, skip_unreadable } => {
+            govern::erase(releases, &path, version, reason.as_deref().filter(|_| !dry_run), skip_unreadable, json).await
         }
         ReleaseCommand::Retire { release: (path, version), force } => {
             let retired =

@@ -1,4 +1,4 @@
-//! Finds a version, and the files that it was published from, in all volumes and snapshots of a space.
+//! Finds the files that a version was published from, in all volumes and snapshots of a space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -6,14 +6,13 @@ use std::ops::ControlFlow;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::erased::entries;
-use super::ledger::{MANIFEST, descend, inline_text};
+use super::ledger::descend;
 use super::{seen, split};
 use crate::governance::hints::Birth;
 use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
 use crate::machine;
-use crate::name::{Name, XattrName};
+use crate::name::Name;
 use crate::namespace::fail::Fail;
-use crate::namespace::flags::{HISTORY, record_name};
 use crate::namespace::inode::{Dirent, Extent, Inode, Kind};
 use crate::namespace::layers::Layers;
 use crate::namespace::op::Op;
@@ -35,7 +34,7 @@ const MAX_UNHASHED: usize = 1024;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VersionTrace {
-    /// Its directory; `None` if no volume or snapshot has that any more.
+    /// Its directory; `None` if no volume, snapshot or tombstone has that.
     pub tree: Option<Birth>,
     /// Whether that directory is erased.
     pub is_erased: bool,
@@ -61,9 +60,6 @@ pub struct UnreadFile {
     /// In order. Each `len` ends within the file.
     pub extents: Vec<Extent>,
 }
-
-/// A trace that lacks what only the manifest tells, and that manifest.
-type Traced = (VersionTrace, Option<UnreadFile>);
 
 /// A version's files in the tree that it was published from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -100,10 +96,10 @@ pub struct ComparedFile {
 }
 
 /// A volume as it is, or a snapshot.
-struct State<'a> {
-    volume: VolumeId,
+pub(super) struct State<'a> {
+    pub(super) volume: VolumeId,
     snapshot: Option<Name>,
-    layers: Layers<'a>,
+    pub(super) layers: Layers<'a>,
 }
 
 /// A regular file that is not empty.
@@ -112,45 +108,6 @@ struct File {
     /// Relative to its tree.
     path: String,
     birth: Birth,
-}
-
-/// Finds a version of the ledger `dir`, also one that has left it.
-///
-/// # Errors
-/// The store failed. The inner error: ENOENT if the ledger has never had that version.
-pub fn trace_version(
-    view: &dyn View,
-    volume: VolumeId,
-    dir: Ino,
-    version: u64,
-) -> Result<Result<Traced, Refusal>, ViewError> {
-    let find = || -> Result<Traced, Fail> {
-        // A clone numbers its versions and inodes by itself. It has this version only if it has this record.
-        let record = publication(&seen(view, volume, None)?, volume, dir, version)?;
-        let space = records::head(view, volume)?.space;
-        let name = version.to_string();
-        let trash = format!("trash-erased-{version}");
-        let all = states(view, volume)?;
-
-        // The trash comes last, because it may be incomplete.
-        for path in [vec![name.as_str()], vec![".staging", trash.as_str()]] {
-            for state in &all {
-                if state.has(record)?
-                    && let Some(ino) = descend(&state.layers, state.volume, dir, &path)?
-                {
-                    let tree = Birth { ino, time: state.inode(ino)?.btime };
-                    let is_erased = Restriction::of(view, space, tree)?.is_erased;
-                    let source = records::xattr(&state.layers, state.volume, ino, &XattrName::parse(SOURCE_XATTR)?)?;
-                    let sources = source.iter().map(|path| String::from_utf8_lossy(path).into_owned()).collect();
-                    let manifest = descend(&state.layers, state.volume, ino, &[MANIFEST])?;
-                    let manifest = manifest.map(|file| state.unread(space, file)).transpose()?;
-                    return Ok((VersionTrace { tree: Some(tree), is_erased, sources, files: None }, manifest));
-                }
-            }
-        }
-        Ok((VersionTrace::default(), None))
-    };
-    split(find())
 }
 
 /// Stands for the path of a file in its version.
@@ -274,24 +231,8 @@ fn contents_of<'s, 'v>(all: &'s [State<'v>], file: Birth) -> Result<BTreeMap<Con
     Ok(contents)
 }
 
-/// The record of a version's publication in a ledger's history.
-fn publication(view: &dyn View, volume: VolumeId, dir: Ino, version: u64) -> Result<Birth, Fail> {
-    // The text of a record is part of the format, and quotes within its values are escaped.
-    let wanted = format!(r#""name":"{version}","old":null,"new":{{"directory":"#);
-    let history = descend(view, volume, dir, &[HISTORY])?.ok_or(Refusal::NoEntry)?;
-
-    for number in (1..=records::named_inode(view, volume, history)?.size).rev() {
-        if let Some(ino) = descend(view, volume, history, &[record_name(number).as_str()])?
-            && inline_text(view, volume, ino)?.is_some_and(|text| text.contains(&wanted))
-        {
-            return Ok(Birth { ino, time: records::named_inode(view, volume, ino)?.btime });
-        }
-    }
-    Err(Refusal::NoEntry.into())
-}
-
 /// All of a volume's space, with the deleted volumes that are still kept. The volume itself comes first.
-fn states(view: &dyn View, own: VolumeId) -> Result<Vec<State<'_>>, Fail> {
+pub(super) fn states(view: &dyn View, own: VolumeId) -> Result<Vec<State<'_>>, Fail> {
     let space = records::head(view, own)?.space;
     let mut volumes = machine::volume_list(view)?;
     volumes.retain(|(_, of)| *of == space);
@@ -313,15 +254,15 @@ fn states(view: &dyn View, own: VolumeId) -> Result<Vec<State<'_>>, Fail> {
 }
 
 impl State<'_> {
-    fn has(&self, birth: Birth) -> Result<bool, ViewError> {
+    pub(super) fn has(&self, birth: Birth) -> Result<bool, ViewError> {
         Ok(records::inode_if(&self.layers, self.volume, birth.ino)?.is_some_and(|inode| inode.btime == birth.time))
     }
 
-    fn inode(&self, ino: Ino) -> Result<Inode, ViewError> {
+    pub(super) fn inode(&self, ino: Ino) -> Result<Inode, ViewError> {
         records::named_inode(&self.layers, self.volume, ino)
     }
 
-    fn unread(&self, space: SpaceId, ino: Ino) -> Result<UnreadFile, ViewError> {
+    pub(super) fn unread(&self, space: SpaceId, ino: Ino) -> Result<UnreadFile, ViewError> {
         let inode = self.inode(ino)?;
         let end = inode.cut_at.unwrap_or(u64::MAX).min(inode.size);
 

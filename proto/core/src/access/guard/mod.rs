@@ -23,6 +23,7 @@ mod reads;
 mod requests;
 mod scope;
 mod staging;
+mod versions;
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -48,7 +49,6 @@ pub use below::{GovernedJunction, governed_junctions};
 pub(crate) use copies::erase_files;
 pub use copies::{
     ComparedFile, ContentId, SOURCE_XATTR, SourceCopies, SourceFiles, UnreadFile, VersionTrace, find_source, path_key,
-    trace_version,
 };
 pub use edit::{Edit, Mirrored, for_mirror};
 pub(crate) use erased::check_write;
@@ -66,6 +66,7 @@ pub use products::{Product, UnreadProduct};
 pub use reads::ReadFacts;
 pub(crate) use requests::check_write_back;
 pub use requests::target_of;
+pub use versions::{FoundVersion, Tombstone, VersionPath, VersionSearch, find_version};
 
 /// The sender of a request.
 #[derive(Clone, Copy)]
@@ -216,7 +217,7 @@ impl<'a> Judge<'a> {
     /// # Errors
     /// The store failed.
     pub fn may_describe(&mut self, dir: Ino, removes: bool) -> Result<Result<(), Refusal>, ViewError> {
-        if removes && self.inspect(dir)?.is_none() {
+        if removes && (governs(self.subject.user, self.subject.tenant) || self.inspect(dir)?.is_none()) {
             return Ok(Ok(()));
         }
         split(self.reach(None, dir).and_then(|place| match governs(self.subject.user, self.subject.tenant) {
