@@ -67,8 +67,13 @@ impl Ledger {
             }
         }
 
-        if !(is_found || paths.is_empty() || trace.is_erased) {
-            plan.leave(format!("its files were not found in {}: they may have moved", paths.join(" or ")));
+        if !is_found && !paths.is_empty() {
+            let missing = format!("its files were not found in {}", paths.join(" or "));
+            if trace.is_erased {
+                plan.warnings.push(format!("{missing}: an earlier erase has removed them, or they have moved"));
+            } else {
+                plan.leave(format!("{missing}: they may have moved"));
+            }
         }
         Ok(volumes)
     }
