@@ -1,9 +1,8 @@
 //! Applies the erasures, revocations and inheritance of later backups to the one that is being read.
 //!
 //! The later backups are those of the same cluster and of its successors. A restore forks the history, so the newest of
-//! each branch counts; for a space that was purged, the newest that still has it. One that cannot be read fails the
-//! command, unless the caller skips it. Below feature level 12 it is only reported, since Weft 0.2.1 restores any intact
-//! backup.
+//! each branch counts; for a space that was purged, the newest that still has it. One that cannot be read is reported,
+//! and fails nothing: it may be the reason for using an older backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -48,7 +47,6 @@ pub(crate) struct Wanted<'a> {
     pub(crate) manifest: &'a Manifest,
     /// If not, only restrictions and erasures are applied.
     pub(crate) has_revocations: bool,
-    pub(crate) skips_unreadable: bool,
 }
 
 /// Amends a backup one space at a time, so that a `get` reads only those that it enters. Use it on a blocking thread,
@@ -60,7 +58,6 @@ pub(crate) struct Amender {
     index: Arc<Index>,
     backup: Backup,
     has_revocations: bool,
-    skips_unreadable: bool,
     /// The newest first.
     later: Arc<[Later]>,
     /// The one that was read last, with its id.
@@ -110,7 +107,6 @@ impl Amender {
             });
         }
 
-        let level = later.iter().map(|each| each.level).fold(backup.cluster.level, Ord::max);
         Ok(Amender {
             image: Image::new(repository.clone(), wanted.id, wanted.manifest.clone())?,
             amended,
@@ -118,7 +114,6 @@ impl Amender {
             index,
             backup,
             has_revocations: wanted.has_revocations,
-            skips_unreadable: wanted.skips_unreadable || level < FeatureLevel::REFERENCES,
             later: later.into(),
             opened: None,
             covered: BTreeSet::new(),
@@ -126,17 +121,17 @@ impl Amender {
     }
 
     /// Amends all spaces, and returns the changes of their records.
-    pub(crate) fn cover_all(mut self) -> Result<(BTreeMap<SpaceId, Changes>, Amended)> {
+    pub(crate) fn cover_all(mut self) -> (BTreeMap<SpaceId, Changes>, Amended) {
         for (_, part) in self.backup.cluster.parts() {
-            self.cover(part.space())?;
+            self.cover(part.space());
         }
-        Ok((self.image.amendments, self.amended))
+        (self.image.amendments, self.amended)
     }
 
     /// Amends a space by the newest readable backup of each branch.
-    pub(crate) fn cover(&mut self, space: SpaceId) -> Result<()> {
+    pub(crate) fn cover(&mut self, space: SpaceId) {
         if !self.covered.insert(space) {
-            return Ok(());
+            return;
         }
 
         let all = self.later.clone();
@@ -156,15 +151,6 @@ impl Amender {
                 list.push(later.id.clone());
             }
         }
-
-        if self.skips_unreadable || self.amended.skipped.is_empty() {
-            return Ok(());
-        }
-        Err(Error::Invalid(format!(
-            "the later backup {} cannot be read, so erased versions and revoked access may come back. Check it with \
-             `weft backup verify --deep`, or add --skip-unreadable and repeat its erasures and revocations",
-            self.amended.skipped.join(", ")
-        )))
     }
 
     fn apply(&mut self, later: &Later, space: SpaceId) -> Result<()> {

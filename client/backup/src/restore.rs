@@ -58,7 +58,7 @@ impl Repository {
     ///
     /// # Errors
     /// The cluster is not empty, the caller is not its administrator, or the backup is damaged. Or the cluster has lost
-    /// data that it had received, or cannot say whether it has. See also [`Transfer::skipping_unreadable`].
+    /// data that it had received, or cannot say whether it has.
     pub async fn restore(&self, client: &Client, id: &str, transfer: &Transfer) -> Result<Restored> {
         let (backup, amended, round) =
             Lock::reading(&self.store, transfer, async || self.send(client, id, transfer).await).await?;
@@ -92,10 +92,9 @@ impl Repository {
             return Err(fault);
         }
 
-        let wanted =
-            Wanted { id: &id, manifest: &manifest, has_revocations: true, skips_unreadable: transfer.skips_unreadable };
+        let wanted = Wanted { id: &id, manifest: &manifest, has_revocations: true };
         let amender = Amender::new(self, history, wanted, index.clone())?;
-        let (amendments, amended) = compute(move || amender.cover_all()).await?;
+        let (amendments, amended) = compute(move || amender.cover_all()).await;
 
         let mut image = backup.cluster.clone();
         image.level = image.level.max(amended.level);

@@ -21,7 +21,6 @@ pub trait Progress: Send + Sync {
 pub struct Transfer {
     progress: Option<Arc<dyn Progress>>,
     bytes_per_s: Option<u64>,
-    pub(crate) skips_unreadable: bool,
     /// When all bytes so far are paid for: a leaky bucket.
     free_at: Mutex<Option<Instant>>,
 }
@@ -37,12 +36,6 @@ impl Transfer {
     #[must_use]
     pub fn limited(self, bytes_per_s: u64) -> Transfer {
         Transfer { bytes_per_s: Some(bytes_per_s).filter(|rate| *rate > 0), ..self }
-    }
-
-    /// Whether a restore or a `get` goes on without the erasures and revocations of an unreadable later backup.
-    #[must_use]
-    pub fn skipping_unreadable(self, skips_unreadable: bool) -> Transfer {
-        Transfer { skips_unreadable, ..self }
     }
 
     pub(crate) fn bytes_per_s(&self) -> Option<u64> {

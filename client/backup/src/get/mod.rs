@@ -57,7 +57,7 @@ impl Repository {
     ///
     /// # Errors
     /// The backup lacks the path or is damaged, or another file is in the way. No file is replaced. Or the path was
-    /// erased, also according to a later backup. See also [`Transfer::skipping_unreadable`].
+    /// erased, also according to a later backup.
     pub async fn get(&self, id: &str, path: &Path, dir: &Path, transfer: &Arc<Transfer>) -> Result<Extracted> {
         Lock::reading(&self.store, transfer, async || {
             let history = History::load_for(self, id).await?;
@@ -65,12 +65,7 @@ impl Repository {
             let manifest = self.manifest(&id).await?;
 
             let index = Arc::new(Index::load(self).await?);
-            let wanted = Wanted {
-                id: &id,
-                manifest: &manifest,
-                has_revocations: false,
-                skips_unreadable: transfer.skips_unreadable,
-            };
+            let wanted = Wanted { id: &id, manifest: &manifest, has_revocations: false };
             let amender = Amender::new(self, history, wanted, index.clone())?;
 
             let extracted =
@@ -104,8 +99,8 @@ struct Job {
 impl Job {
     fn run(mut self, path: &Path, dir: &Path) -> Result<Extracted> {
         let space = self.amender.image.resolve(path)?.space;
-        self.amender.cover(space)?;
-        self.amender.cover(Part::Cluster.space())?;
+        self.amender.cover(space);
+        self.amender.cover(Part::Cluster.space());
 
         // It may be erased now.
         let top = self.amender.image.resolve(path)?;
@@ -128,7 +123,7 @@ impl Job {
                 continue;
             }
 
-            self.amender.cover(node.space)?;
+            self.amender.cover(node.space);
             let mut after = None;
             while let Some((last, children)) = self.amender.image.children(&node, after.as_ref())? {
                 for (name, child) in children {

@@ -85,9 +85,6 @@ know are applied.")]
         /// The backup's id, or its start
         #[arg(default_value = "latest")]
         id: String,
-        /// Go on if a later backup cannot be read, without its erasures and revocations
-        #[arg(long)]
-        skip_unreadable: bool,
         #[command(flatten)]
         pace: PaceArgs,
     },
@@ -106,9 +103,6 @@ Examples:
         path: ClusterPath,
         /// The local directory that receives it. No file in it is replaced
         dir: PathBuf,
-        /// Go on if a later backup cannot be read, without its erasures
-        #[arg(long)]
-        skip_unreadable: bool,
         #[command(flatten)]
         pace: PaceArgs,
     },

@@ -36,9 +36,7 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
 
     let copy = cluster.start_beside();
     let there = with_repository(copy.shell(), cluster.directory());
-    there.fails(&format!("weft backup get $REPO {older} /w out"), "--skip-unreadable");
-    there.fails(&format!("weft backup restore $REPO {older}"), "--skip-unreadable");
-    let said = there.run(&format!("weft backup restore $REPO {older} --skip-unreadable 2>&1"));
+    let said = there.run(&format!("weft backup restore $REPO {older} 2>&1"));
     assert!(said.contains("cannot be read"), "{said}");
     assert!(said.contains("erased: /v/loans@1") && said.contains("revoked: user bob"), "{said}");
 
