@@ -3,7 +3,7 @@
 //! The guard knows only the rights to read and to write. The finer actions need feature level 12, because older nodes
 //! would store them in the ring of changes.
 
-use weft_core::access::guard::{Judge, Note, ReadFacts, Target};
+use weft_core::access::guard::{Judge, Note, ReadFacts, Target, path_of};
 use weft_core::entry::Cred;
 use weft_core::governance::Right;
 use weft_core::governance::audit::{MAX_BATCH, action};
@@ -19,6 +19,9 @@ use weft_core::view::ViewError;
 use super::Request;
 use super::window::{Access, fingerprint};
 use crate::meta::Group;
+
+/// The S3 gateway keeps a directory of parts in here for each multipart upload.
+const UPLOADS: &str = ".weft-uploads";
 
 /// The file that a server-side copy reads.
 pub(crate) struct CopySource {
@@ -70,10 +73,20 @@ impl Request<'_> {
         let source = self.for_volume(volume);
         match group.read_local(|view| source.judging(view, &Cred::root(), |judge| judge.reported_read(epoch, ino, ino)))
         {
-            Ok(note) => note.iter().for_each(|note| source.note(group, note)),
+            Ok(Some(note)) if !source.is_upload_part(group, &note) => source.note(group, &note),
+            Ok(_) => return,
             Err(refusal) => tracing::error!(%refusal, "a copy is missing from the audit trail"),
         }
         self.enforcer.reporter.flush_readers().await;
+    }
+
+    /// Joining governed parts hands out nothing: the object is under their policies, so its reads are recorded.
+    fn is_upload_part(&self, group: &Group, note: &Note) -> bool {
+        if note.policies.is_empty() {
+            return false;
+        }
+        let path = group.read_local(|view| path_of(view, self.volume, &note.target));
+        path.is_ok_and(|path| path.rsplit('/').nth(2) == Some(UPLOADS))
     }
 
     /// An extent map may be fetched ahead or for a `HEAD`, so it counts as a read only if the client reports none.
