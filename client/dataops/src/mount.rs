@@ -74,22 +74,17 @@ pub(crate) async fn inodes(fs: &Fs, files: Vec<PathBuf>) -> Result<Vec<(Volume, 
     Ok(found)
 }
 
-/// The Weft mount points below a local directory.
-pub(crate) async fn points_below(dir: &Path) -> Result<Vec<PathBuf>> {
-    let dir = dir.to_path_buf();
-    blocking(move || {
-        let dir = dir.canonicalize().at(dir.as_path())?;
-        match std::fs::read(MOUNT_TABLE) {
-            Ok(table) => Ok(parse_points(&String::from_utf8_lossy(&table), &dir)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-            Err(source) => Err(Error::Local { path: MOUNT_TABLE.into(), source }),
-        }
-    })
-    .await
+/// The Weft mount points of this machine. It blocks.
+pub(crate) fn points() -> Result<Vec<PathBuf>> {
+    match std::fs::read(MOUNT_TABLE) {
+        Ok(table) => Ok(parse_points(&String::from_utf8_lossy(&table))),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        Err(source) => Err(Error::Local { path: MOUNT_TABLE.into(), source }),
+    }
 }
 
 /// Each line is `SOURCE POINT TYPE ...`, with octal escapes.
-fn parse_points(table: &str, dir: &Path) -> Vec<PathBuf> {
+fn parse_points(table: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for line in table.lines() {
         let fields: Vec<&str> = line.split(' ').collect();
@@ -97,7 +92,6 @@ fn parse_points(table: &str, dir: &Path) -> Vec<PathBuf> {
         let point = point.replace(r"\040", " ").replace(r"\011", "\t").replace(r"\012", "\n").replace(r"\134", "\\");
         found.push(PathBuf::from(point));
     }
-    found.retain(|point| point.parent().is_some_and(|parent| parent.starts_with(dir)));
     found
 }
 
@@ -225,8 +219,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_weft_mounts_below_a_directory_count() {
-        let table = "w /a fuse.weft rw\nw /a/b\\040c fuse.weft rw\nw /ab/c fuse.weft rw\nt /a/d tmpfs rw\n";
-        assert_eq!(parse_points(table, Path::new("/a")), [PathBuf::from("/a/b c")]);
+    fn only_weft_mounts_count() {
+        let table = "w /a/b\\040c fuse.weft rw\nt /a/d tmpfs rw\n";
+        assert_eq!(parse_points(table), [PathBuf::from("/a/b c")]);
     }
 }

@@ -19,6 +19,7 @@ mod list;
 pub(crate) mod listing;
 mod local;
 mod manifest;
+mod mount_search;
 mod origins;
 mod partial;
 mod pending;

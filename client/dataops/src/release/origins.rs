@@ -8,8 +8,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use weft_client::Resolved;
 
 use super::ledger::CONCURRENCY;
-use super::{Info, Input, Provenance, Releases, Source};
-use crate::error::{Error, Result, visible};
+use super::{Info, Input, Provenance, Releases, Source, mount_search};
+use crate::error::{At, Error, Result, blocking, visible};
 use crate::governance::inputs::Origins;
 use crate::path::join;
 use crate::tracking::Tracking;
@@ -48,7 +48,13 @@ impl Releases {
                 tracking.add_location(&mut origins, uri).await?;
                 continue;
             };
-            let points = mount::points_below(&local).await?;
+            let top = local.clone();
+            let search = move || Ok(mount_search::targets(&top.canonicalize().at(top.as_path())?, &mount::points()?));
+            let (points, is_complete) = blocking(search).await?;
+            if !is_complete {
+                origins.add_doubt(format!("only a part of {uri} was searched for links to strictly governed data"));
+            }
+
             Box::pin(self.add_local(&mut origins, &tracking, local, uri)).await?;
             for point in points {
                 let below = format!("file://{}", point.display());
