@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_client::fs::Fs;
 use weft_client::governance::{Event, action};
-use weft_client::{ClusterMap, Ino, Kind, SpaceId, VolumeId};
+use weft_client::{ClusterMap, Flags, Ino, Kind, SpaceId, VolumeId};
 use weft_core::governance::audit::InodeId;
 
 use super::subject::{Anchor, Subject};
@@ -13,6 +13,9 @@ use super::{place, warnings, without_snapshot};
 use crate::error::Result;
 use crate::governance::inspect_all;
 use crate::locate::{Outage, Route, VolumePaths};
+
+/// A count may be dated this long after its first read.
+const COUNT_DELAY_MS: i64 = 2 * 60 * 1000;
 
 /// Matches one page of events.
 pub(super) struct Matcher<'a> {
@@ -24,6 +27,8 @@ pub(super) struct Matcher<'a> {
     nested: BTreeSet<SpaceId>,
     /// For the inodes that were read elsewhere and still exist, whether they are below the subject now.
     is_inside: BTreeMap<InodeId, bool>,
+    /// For the same inodes, the latest time at which a file may have left them.
+    changed_ms: BTreeMap<InodeId, i64>,
 }
 
 /// The evidence so far that a search misses readers.
@@ -57,7 +62,7 @@ impl<'a> Matcher<'a> {
                 nested.extend(map.volume(*id).map(|volume| volume.space));
             }
         }
-        Matcher { subject, map, volumes, doubts, nested, is_inside: BTreeMap::new() }
+        Matcher { subject, map, volumes, doubts, nested, is_inside: BTreeMap::new(), changed_ms: BTreeMap::new() }
     }
 
     /// Looks up where the inodes that were read outside the subject are now.
@@ -81,8 +86,10 @@ impl<'a> Matcher<'a> {
 
         for inspection in found.into_iter().flatten() {
             let chain: Vec<InodeId> = inspection.ancestry.iter().map(InodeId::from).collect();
-            if let Some(id) = chain.first() {
-                self.is_inside.insert(*id, chain.contains(&dir));
+            if let Some(attr) = inspection.ancestry.first() {
+                let id = InodeId::from(attr);
+                self.is_inside.insert(id, chain.contains(&dir));
+                self.changed_ms.insert(id, if attr.flags().has(Flags::SEALED) { 0 } else { attr.ctime.millis() });
             } else {
                 self.doubts.warnings.insert(warnings::NOT_GOVERNOR);
             }
@@ -115,12 +122,22 @@ impl<'a> Matcher<'a> {
 
         if event.action == action::READ {
             let warning = match anchor {
-                Some(anchor) => doubt_in_space(event, anchor),
+                Some(anchor) => doubt_in_space(event, anchor).or_else(|| self.doubt_of_count(event, anchor)),
                 None => self.may_have_held(volume).then_some(warnings::DETACHED),
             };
             self.doubts.warnings.extend(warning);
         }
         false
+    }
+
+    /// The files of a count are unknown, so any may have been moved to the subject if their directory has changed.
+    fn doubt_of_count(&self, event: &Event, anchor: &Anchor) -> Option<&'static str> {
+        if !event.is_count() || self.subject.missing > 0 || !anchor.is_plain_directory() {
+            return None;
+        }
+
+        let changed_ms = inodes_of(event).pop().and_then(|dir| self.changed_ms.get(&dir).copied());
+        changed_ms.is_none_or(|time| time >= event.time_ms - COUNT_DELAY_MS).then_some(warnings::COUNTED)
     }
 
     /// Translates an event's path to present names, from the deepest inode that it shares with the subject's.

@@ -14,3 +14,5 @@ pub(super) const DETACHED: &str = "volumes that are deleted or detached have rea
     this path: a search without a path shows them at VOLUME:/path";
 pub(super) const NOT_GOVERNOR: &str =
     "only a governor's search finds the earlier reads of data that was moved into this directory";
+pub(super) const COUNTED: &str = "some reads elsewhere in this volume are only counted: if single files were moved \
+    into this directory, search their former directories too";
