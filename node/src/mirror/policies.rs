@@ -136,7 +136,7 @@ impl Mirrors {
         for policy in policies {
             let is_shared = self.map.get().volume(volume).is_some_and(|volume| volume.tenant.0 == 0);
             if is_shared && key_store.rules.get().policy(&policy).is_some_and(|own| own.tenant.0 != 0) {
-                tracing::warn!(%volume, %policy, "a tenant's policy decides on the results in a shared mirror");
+                tracing::warn!(%volume, %policy, "a tenant has this policy's name, so a shared mirror's results are closed");
             }
             Box::pin(ask_as_node(&self.site, GovernAsk::Change(Change::NoteInherited { volume, policy }))).await?;
         }

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::access::guard::{Target, path_of, seen, split};
 use crate::governance::hints::Birth;
 use crate::ids::{Epoch, SpaceId, VolumeId};
-use crate::namespace::bindings::{Bindings, Bound};
+use crate::namespace::bindings::{Bindings, Bound, mirror_token};
 use crate::namespace::fail::Fail;
 use crate::namespace::labels::ancestry;
 use crate::namespace::outcome::Outcome;
@@ -70,6 +70,24 @@ pub fn changes(
         position = last;
     }
     Ok((list, RestrictionCursor { position, head, hash: hash_at(view, space, head)? }))
+}
+
+/// Whether a volume gets restrictions from another site, as a mirror or as a clone of one.
+pub(crate) fn are_mirrored(view: &dyn View, volume: VolumeId) -> Result<bool, ViewError> {
+    let Some(space) = space_of(view, volume)? else { return Ok(false) };
+    let mut volumes = BTreeSet::from([volume]);
+    let cursors = keys::restriction_cursor(space, VolumeId(0))..keys::restriction_cursor(space, VolumeId(u64::MAX));
+    records::scan(view, cursors, |key, _| {
+        volumes.extend(key.last_chunk::<8>().map(|id| VolumeId(u64::from_be_bytes(*id))));
+        Ok(ControlFlow::Continue(()))
+    })?;
+
+    for each in volumes {
+        if mirror_token(view, each)?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// All restrictions of a space.

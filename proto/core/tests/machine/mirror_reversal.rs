@@ -14,7 +14,7 @@ use crate::machine::group::{Group, VOLUME, name};
 const OTHER: SiteId = SiteId(2);
 
 /// Takes a snapshot and adds it to those held for the destination.
-fn offer(group: &mut Group, id: u64, held: &mut Vec<CommonSnapshot>) {
+pub(crate) fn offer(group: &mut Group, id: u64, held: &mut Vec<CommonSnapshot>) {
     let op = Op::TakeSnapshot { name: name(&format!("mirror-{id}")), id, also: Vec::new() };
     let Ok(Outcome::Snapshot(taken)) = group.ask(op) else { panic!("no snapshot") };
     held.push(CommonSnapshot { id, epoch: taken.epoch, made: taken.made });
@@ -31,7 +31,7 @@ fn offer(group: &mut Group, id: u64, held: &mut Vec<CommonSnapshot>) {
 }
 
 /// Reverses the mirror. Returns whether the source kept a snapshot of unsent changes.
-fn keeps(group: &mut Group) -> bool {
+pub(crate) fn keeps(group: &mut Group) -> bool {
     let follow = MirrorOp::Follow {
         token: 7,
         site: OTHER,

@@ -8,6 +8,7 @@ use weft_core::governance::hints::Birth;
 use weft_core::governance::{Grant, Policy, Rules};
 use weft_core::ids::{Ino, PrincipalId, TenantId, VolumeId};
 use weft_core::level::FeatureLevel;
+use weft_core::mirror::restrictions::RestrictionCursor;
 use weft_core::namespace::labels::Guard;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::query::{Answer, Found, Query};
@@ -18,6 +19,7 @@ use weft_core::time::Timestamp;
 
 use crate::machine::clones::{clone_of, take};
 use crate::machine::group::{CLIENT, Group, SPACE, VOLUME, name};
+use crate::machine::mirror_reversal;
 
 const CLONE: VolumeId = VolumeId(2);
 const RUN: &str = "0123456789abcdef0123456789abcdef";
@@ -166,4 +168,25 @@ fn a_governor_finds_a_run_that_only_a_snapshot_has() {
     world.group.ask(Op::Rmdir { parent: Ino::ROOT, name: name(RUN) }).unwrap();
     assert_eq!(world.products(), [format!("/.snapshot/s/{RUN}")]);
     assert!(world.judge("ada", VOLUME, |judge| judge.products(&Bytes::new())).unwrap().is_err());
+}
+
+#[test]
+fn a_tenants_policy_denies_in_a_shared_mirror_and_its_clones() {
+    let mut world = World::new();
+    let snapshot = take(&mut world.group, VOLUME, "s");
+    clone_of(&mut world.group, VOLUME, &snapshot, CLONE).reply.unwrap();
+    world.restrict(world.dir, risk());
+    world.rules.policies[0].tenant = TenantId(7);
+    assert!(world.reads("ada"));
+
+    mirror_reversal::offer(&mut world.group, 77, &mut Vec::new());
+    mirror_reversal::keeps(&mut world.group);
+    let noted = Step::NoteRestrictions { volume: VOLUME, cursor: RestrictionCursor::default() };
+    world.group.own(Command::Step(noted)).reply.unwrap();
+    for volume in [VOLUME, CLONE] {
+        assert_eq!(world.judge("ada", volume, |judge| judge.query(&world.listing())).unwrap(), Err(Refusal::Denied));
+    }
+
+    world.rules.policies[0].tenant = TenantId(0);
+    assert!(world.reads("ada"));
 }

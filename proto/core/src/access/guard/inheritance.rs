@@ -6,6 +6,7 @@ use crate::access::{STICKY, WRITE, owns, verdict};
 use crate::governance::hints::Birth;
 use crate::governance::{Decision, Governing, Right, governs};
 use crate::ids::{Epoch, Ino, SpaceId};
+use crate::mirror::restrictions::are_mirrored;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Inode, Kind};
 use crate::namespace::records;
@@ -105,7 +106,14 @@ impl<'a> Judge<'a> {
         Ok(Ok(()))
     }
 
+    /// In a mirror that all tenants share, a tenant's policy may be a mere namesake of the source's, and so denies.
     pub(super) fn decide_inherited(&self, policy: &str) -> Decision<'a> {
+        if self.subject.tenant.0 == 0
+            && self.subject.rules.policy(policy).is_some_and(|known| known.tenant.0 != 0)
+            && are_mirrored(self.view, self.volume).unwrap_or(true)
+        {
+            return Decision::Unknown;
+        }
         self.subject.rules.decide_inherited(policy, self.subject.user, self.subject.now)
     }
 
