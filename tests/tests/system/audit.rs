@@ -87,13 +87,15 @@ fn readers_are_found_through_references_renames_and_clones() {
     let readers = |path: &str| users(&admin, "read", path).join(" ");
     wait_for("the readers", || readers("/v/risk/old/d") == "ada bob cy");
 
-    admin.run("weft mv /v/risk/old /v/risk/new/sets; weft volume delete c --yes --now --discard-releases");
+    admin.run("weft mkdir /v/risk/raw; weft put f /v/risk/raw/f; weft --credential cy cat /v/risk/raw/f");
+    admin.run("weft mv /v/risk/raw /v/risk/new/sets; weft volume delete c --yes --now --discard-releases");
     for (path, expected, warning) in [
-        ("/v/risk/new", "ada bob cy", ""),
-        ("/v/risk/new/sets/d@1", "bob", ""),
-        ("/v/risk/new/sets/d@2/f", "ada", ""),
-        ("/v/risk/new/sets/d/@latest", "ada", "present version"),
-        ("/v/risk/old/d@1", "bob", "does not exist now"),
+        ("/v/risk/new", "cy", ""),
+        ("/v/risk/new/sets", "cy", ""),
+        ("/v/risk/old/d@1", "bob", ""),
+        ("/v/risk/old/d@2/f", "ada", ""),
+        ("/v/risk/old/d/@latest", "ada", "present version"),
+        ("/v/risk/raw", "cy", "does not exist now"),
         ("/c/risk/old/d", "bob cy", "does not exist now"),
     ] {
         assert_eq!(readers(path), expected, "{path}");

@@ -71,7 +71,7 @@ fn covering_follows_a_directory_that_contains_a_result() {
     assert!(said.contains("/r@1 now inherits the policy from /v/all/m@1"), "{said}");
 
     admin.run("weft dataset publish f /gone; weft model publish f /orphan --input /gone@1");
-    admin.run("weft dataset retire /gone@1 --force");
+    admin.run("weft dataset erase /gone@1 --reason asked");
     admin.fails("weft policy set risk --no-strict; weft policy set risk --strict", "/orphan@1 stays open");
     assert!(admin.run("weft cluster status --json || true").contains("derived_data_open"));
     admin.run("weft policy set risk --strict --orphans skip");

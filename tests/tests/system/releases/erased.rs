@@ -73,7 +73,8 @@ fn the_files_in_the_run_go_too_although_the_governor_may_not_read_them() {
     assert!(admin.run("weft audit --path /v/m").contains("erasure-incomplete"));
 
     admin.run(
-        "weft mkdir -m 700 /private; weft model publish f /private; weft user add olga --role governance --out olga
+        "weft mkdir -m 700 /private; weft model publish f /private
+        weft user add olga --role governance --squash all --out olga
         WEFT_CREDENTIAL=olga weft model erase /private@1 --reason asked; ! weft stat /private/1",
     );
 }
