@@ -43,7 +43,8 @@ pub async fn warning(fs: &Fs, at: &str) -> Result<Option<String>> {
 /// Refuses to swap two volumes unless their roots have the same strict policies. What is written to a governed path
 /// would otherwise be open until a leader's search finds the new volume there.
 pub(crate) async fn check_swap(fs: &Fs, one: &Volume, other: &Volume) -> Result<()> {
-    if one.info().space != other.info().space || fs.client().strict_policies().await?.is_empty() {
+    let may_differ = fs.client().is_authenticated() && one.info().space == other.info().space;
+    if !may_differ || fs.client().strict_policies().await?.is_empty() {
         return Ok(());
     }
 
