@@ -20,6 +20,7 @@ use crate::namespace::restrictions::Restriction;
 use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 use crate::site::Volume;
+use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 use crate::{codec, keys};
 
@@ -267,7 +268,14 @@ fn publication(
 
     // The text of a record is part of the format, and quotes within its values are escaped.
     let wanted = format!(r#""name":"{version}","old":null,"new":{{"directory":"#);
-    for number in (1..=records::named_inode(view, volume, history)?.size).rev() {
+    let count = records::named_inode(view, volume, history)?.size;
+    // A version is published soon after its directory is made. Starting there keeps `prune` linear.
+    let start = match follow(view, volume, ledger, &version.to_string())? {
+        Some(tree) => first_since(view, volume, history, count, records::named_inode(view, volume, tree)?.btime)?,
+        None => count + 1,
+    };
+
+    for number in (start..=count).chain((1..start).rev()) {
         if let Some(ino) = descend(view, volume, history, &[record_name(number).as_str()])?
             && inline_text(view, volume, ino)?.is_some_and(|text| text.contains(&wanted))
         {
@@ -276,6 +284,19 @@ fn publication(
         }
     }
     Ok(None)
+}
+
+/// The number of the first of `count` records that is not older than `time`, if the clock has never gone back.
+fn first_since(view: &dyn View, volume: VolumeId, history: Ino, count: u64, time: Timestamp) -> Result<u64, ViewError> {
+    let mut range = 1..count + 1;
+    while !range.is_empty() {
+        let middle = range.start.midpoint(range.end);
+        match descend(view, volume, history, &[record_name(middle).as_str()])? {
+            Some(ino) if records::named_inode(view, volume, ino)?.btime < time => range.start = middle + 1,
+            _ => range.end = middle,
+        }
+    }
+    Ok(range.start)
 }
 
 fn follow(view: &dyn View, volume: VolumeId, dir: Ino, path: &str) -> Result<Option<Ino>, ViewError> {
