@@ -16,7 +16,7 @@ use crate::error::{OrS3, is_over_quota};
 use crate::metadata::{Metadata, digest, etag};
 use crate::multipart::Upload;
 use crate::pins::{Pins, Stored};
-use crate::read::checksum_of;
+use crate::read::{Audit, checksum_of};
 use crate::write::{Precondition, Unnamed, copy_bytes};
 
 const MIN_PART_BYTES: u64 = 5 << 20;
@@ -95,7 +95,8 @@ impl Upload<'_> {
         if let Some(known) = part.checksums.get(&algorithm.header()) {
             return Ok(known.clone());
         }
-        let sum = checksum_of(&[(self.open(&part.stored).await?, 0..part.stored.attr.size)], algorithm).await?;
+        let audit = audit_of(part.stored.attr.nlink > 1);
+        let sum = checksum_of(&[(self.open(&part.stored).await?, 0..part.stored.attr.size)], algorithm, audit).await?;
         part.checksums.insert(algorithm.header(), sum.clone());
         Ok(sum)
     }
@@ -164,7 +165,8 @@ impl Upload<'_> {
         for part in parts {
             files.push((self.open(&part.stored).await?, 0..part.stored.attr.size));
         }
-        checksum_of(&files, algorithm).await
+        let audit = audit_of(parts.iter().any(|part| part.stored.attr.nlink > 1));
+        checksum_of(&files, algorithm, audit).await
     }
 
     /// Returns `false` if the quota has no room for both the parts and the target, or had none at an earlier attempt.
@@ -246,7 +248,7 @@ impl Upload<'_> {
         let mut size = part.size;
         while size > 0 {
             let start = size.saturating_sub(MOVE_BYTES);
-            let data = file.read_at(start, (size - start) as usize).await.s3()?;
+            let data = file.read_metadata_at(start, (size - start) as usize).await.s3()?;
             if data.len() as u64 != size - start {
                 return Err(s3_error!(OperationAborted, "a part was truncated meanwhile"));
             }
@@ -261,9 +263,14 @@ impl Upload<'_> {
 
     /// The chunks of a snapshot cannot be shared at another offset.
     async fn copy_bytes(&self, part: &Stored, target: &File, offset: u64) -> S3Result<()> {
-        copy_bytes(self.open(part).await?, 0..part.attr.size, target, offset).await?;
+        copy_bytes(self.open(part).await?, 0..part.attr.size, target, offset, audit_of(part.attr.nlink > 1)).await?;
         target.flush().await.s3()
     }
+}
+
+/// Completing an upload is no read, unless a part is a hard link to another file.
+fn audit_of(is_linked: bool) -> Audit {
+    if is_linked { Audit::Read } else { Audit::OpenOnly }
 }
 
 /// The stored parts that a request lists.

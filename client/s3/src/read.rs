@@ -119,7 +119,7 @@ impl Object {
         let known = self.metadata.checksums.get(&algorithm.header());
         let sum = match known.filter(|sum| range == (0..self.attr.size) && !sum.contains('-')) {
             Some(known) => known.clone(),
-            None => checksum_of(self.file.clone().map(|file| (file, range)).as_slice(), algorithm).await?,
+            None => checksum_of(self.file.clone().map(|file| (file, range)).as_slice(), algorithm, Audit::Read).await?,
         };
         Ok(Checksums::from([(algorithm.header(), sum)]))
     }
@@ -128,12 +128,12 @@ impl Object {
     pub(crate) async fn body(self, range: Range<u64>, held: impl Send + 'static) -> S3Result<StreamingBlob> {
         let Some(file) = self.file else { return Ok(Body::empty().into()) };
         if range.end - range.start <= PIECE_BYTES {
-            let pieces: Vec<Bytes> = pieces(file, range).try_collect().await.s3()?;
+            let pieces: Vec<Bytes> = pieces(file, range, Audit::Read).try_collect().await.s3()?;
             return Ok(Body::from(if pieces.len() == 1 { pieces[0].clone() } else { pieces.concat().into() }).into());
         }
 
         // Until the response begins, a failure can still be told with its cause.
-        let mut rest = Box::pin(pieces(file, range));
+        let mut rest = Box::pin(pieces(file, range, Audit::Read));
         let first = rest.try_next().await.s3()?;
         let frames = stream::iter(first.map(Ok)).chain(rest).map_ok(move |piece| {
             let _ = &held;
@@ -143,11 +143,19 @@ impl Object {
     }
 }
 
+/// What the audit trail records when the gateway reads a file.
+#[derive(Clone, Copy)]
+pub(crate) enum Audit {
+    Read,
+    /// For bytes that the user is uploading.
+    OpenOnly,
+}
+
 /// The checksum of ranges of files, one after the other.
-pub(crate) async fn checksum_of(ranges: &[(File, Range<u64>)], algorithm: Algorithm) -> S3Result<String> {
+pub(crate) async fn checksum_of(ranges: &[(File, Range<u64>)], algorithm: Algorithm, audit: Audit) -> S3Result<String> {
     let mut hasher = algorithm.hasher();
     for (file, range) in ranges {
-        let mut pieces = std::pin::pin!(pieces(file.clone(), range.clone()));
+        let mut pieces = std::pin::pin!(pieces(file.clone(), range.clone(), audit));
         while let Some(piece) = pieces.try_next().await.s3()? {
             hasher.update(&piece);
         }
@@ -156,18 +164,21 @@ pub(crate) async fn checksum_of(ranges: &[(File, Range<u64>)], algorithm: Algori
 }
 
 /// A range of a file. Fails if a writer on a mount has truncated it meanwhile.
-pub(crate) fn pieces(file: File, range: Range<u64>) -> impl Stream<Item = Result<Bytes, Error>> + Send {
-    let reads = stream::try_unfold((file, range), async |(file, left): (File, Range<u64>)| {
+pub(crate) fn pieces(file: File, range: Range<u64>, audit: Audit) -> impl Stream<Item = Result<Bytes, Error>> + Send {
+    let reads = stream::try_unfold((file, range, audit), async |(file, left, audit): (File, Range<u64>, Audit)| {
         let len = (left.end - left.start).min(PIECE_BYTES);
         if len == 0 {
             return Ok(None);
         }
 
-        let parts = file.read_parts(left.start, len as usize).await?;
+        let parts = match audit {
+            Audit::Read => file.read_parts(left.start, len as usize).await?,
+            Audit::OpenOnly => vec![file.read_metadata_at(left.start, len as usize).await?],
+        };
         if parts.iter().map(|part| part.len() as u64).sum::<u64>() < len {
             return Err(Error::Local { what: "cannot read the object", why: "it was truncated meanwhile".into() });
         }
-        Ok(Some((stream::iter(parts.into_iter().map(Ok)), (file, left.start + len..left.end))))
+        Ok(Some((stream::iter(parts.into_iter().map(Ok)), (file, left.start + len..left.end, audit))))
     });
     reads.try_flatten()
 }

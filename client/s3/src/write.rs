@@ -19,7 +19,7 @@ use crate::checksum::Checksums;
 use crate::error::{OrS3, contended, is_missing, path_conflict};
 use crate::key::Key;
 use crate::metadata::{self, Metadata, etag};
-use crate::read::{Object, matches, pieces};
+use crate::read::{Audit, Object, matches, pieces};
 
 const MODE: u16 = 0o666;
 /// Small pieces of a body are joined, since each write has a cost of its own.
@@ -259,7 +259,7 @@ impl Bucket {
         let target = self.new_file(key).await?;
         let is_near = from.volume().is_live() && from.volume().info().space == target.volume().info().space;
         if !(is_near && self.share(from.volume(), from.ino(), range.clone(), &target, 0).await?) {
-            copy_bytes(from.clone(), range, &target, 0).await?;
+            copy_bytes(from.clone(), range, &target, 0, Audit::Read).await?;
         }
 
         if from.volume().getattr(self.fs.cred(), from.ino()).await.s3()?.version != source.attr.version {
@@ -304,8 +304,14 @@ impl Bucket {
 }
 
 /// Copies a range through the gateway.
-pub(crate) async fn copy_bytes(source: File, range: Range<u64>, target: &File, mut offset: u64) -> S3Result<()> {
-    let mut pieces = std::pin::pin!(pieces(source, range));
+pub(crate) async fn copy_bytes(
+    source: File,
+    range: Range<u64>,
+    target: &File,
+    mut offset: u64,
+    audit: Audit,
+) -> S3Result<()> {
+    let mut pieces = std::pin::pin!(pieces(source, range, audit));
     while let Some(piece) = pieces.try_next().await.s3()? {
         let len = piece.len() as u64;
         target.write_at(offset, piece).await.s3()?;
