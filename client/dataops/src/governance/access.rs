@@ -4,12 +4,12 @@ use serde::Serialize;
 use weft_client::fs::Fs;
 use weft_client::governance::{Decision, Governance, Inspection, Principal, Right, TenantId, governs};
 use weft_client::inheritance::Governing;
-use weft_client::{Attr, Cred, Kind};
+use weft_client::{Attr, Cred, Kind, Volume};
 use weft_core::access::principal::NOBODY;
 use weft_core::access::{EXECUTE, Object, READ, WRITE, verdict};
 
 use super::{governance, inspect, now_s, origins, time};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, visible};
 
 /// Whether a user may read or write a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -40,11 +40,11 @@ pub async fn explain(fs: &Fs, path: &str, user: Option<&str>, right: Right) -> R
     let path = origins::resolve(fs, path).await?;
     let known = governance(fs).await?;
     let name = user.unwrap_or(&caller(&known)?.name);
-    let (tenant, place) = match inspect(fs, &path).await {
-        Ok((volume, place)) => (volume.info().tenant, place),
+    let (tenant, place, volume) = match inspect(fs, &path).await {
+        Ok((volume, place)) => (volume.info().tenant, place, Some(volume)),
         Err(error) if name == caller(&known)?.name && error.refusal() == Some(&weft_client::Refusal::Denied) => {
             let policies = super::policies::nearest(fs, &path, true).await?;
-            (caller(&known)?.tenant, Inspection { policies, readable: false, ancestry: Vec::new() })
+            (caller(&known)?.tenant, Inspection { policies, readable: false, ancestry: Vec::new() }, None)
         }
         Err(error) => return Err(error),
     };
@@ -56,7 +56,16 @@ pub async fn explain(fs: &Fs, path: &str, user: Option<&str>, right: Right) -> R
     let user = known.users.iter().find(|user| user.name == name);
     let user = user.ok_or_else(|| Error::NotFound(format!("there is no user {name}: `weft user list` shows them")))?;
     let governing = origins::nearest(fs, &path).await?.governing;
-    Ok(judge(&known, tenant, &place, &governing, user, right, now_s()))
+    let mut explanation = judge(&known, tenant, &place, &governing, user, right, now_s());
+    if let Some(volume) = volume
+        && let Some(rule) = Box::pin(namesake(fs, &known, &volume, &governing, right)).await?
+    {
+        explanation.rules.retain(|each| each.policy != rule.policy);
+        explanation.rules.insert(0, rule.clone());
+        explanation.allowed = false;
+        explanation.deciding = rule;
+    }
+    Ok(explanation)
 }
 
 /// The users that may read or write a path, by name. Governors only.
@@ -68,12 +77,48 @@ pub async fn who_can(fs: &Fs, path: &str, right: Right) -> Result<Vec<Explanatio
     let tenant = volume.info().tenant;
     let now = now_s();
     require_governor(&known, tenant)?;
+    if Box::pin(namesake(fs, &known, &volume, &governing, right)).await?.is_some() {
+        return Ok(Vec::new());
+    }
 
     let mut all: Vec<_> =
         known.users.iter().map(|user| judge(&known, tenant, &place, &governing, user, right, now)).collect();
     all.retain(|each| each.allowed);
     all.sort_by(|a, b| a.user.cmp(&b.user));
     Ok(all)
+}
+
+/// The rule that closes a result in a shared mirror or its clone, if a tenant has the name of an inherited policy.
+async fn namesake(
+    fs: &Fs,
+    known: &Governance,
+    volume: &Volume,
+    governing: &Governing,
+    right: Right,
+) -> Result<Option<Rule>> {
+    if right != Right::Read || volume.info().tenant.0 != 0 {
+        return Ok(None);
+    }
+    let found = governing
+        .inherited
+        .iter()
+        .find(|each| !each.is_lifted && known.rules.policy(&each.policy).is_some_and(|policy| policy.tenant.0 != 0));
+    let Some(inherited) = found else { return Ok(None) };
+
+    let volumes = fs.client().volumes().await?;
+    for related in volumes {
+        if related.space != volume.info().space || !related.is_live() {
+            continue;
+        }
+        let Some(related) = visible(fs.client().volume(&related.name).await.map_err(Error::from))? else { continue };
+        if related.mirror_state(fs.cred()).await?.target.is_some_and(|target| target.follows()) {
+            let name = &inherited.policy;
+            let reason =
+                format!("policy {name} is a tenant's, and so admits no reader in a mirror that all tenants share");
+            return Ok(Some(Rule { policy: Some(name.clone()), allows: false, reason }));
+        }
+    }
+    Ok(None)
 }
 
 pub(super) fn caller(known: &Governance) -> Result<&Principal> {
