@@ -65,4 +65,8 @@ fn versions_inherit_by_any_spelling_and_their_path_still_works_for_a_denied_user
     intern.run("weft model prune /m --keep 1; weft model retire /m@4");
     ada.fails("weft model show /m@5", "retired");
     ada.run("weft model show /m@2");
+
+    ada.run("mkdir -p split/val; ln -s ../../risk/loans/1/f split/val/link; weft put -r split /v/split");
+    ada.run("weft model publish rows /linked --input /v/split");
+    is_denied("/linked/1/f");
 }

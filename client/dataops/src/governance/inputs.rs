@@ -2,6 +2,8 @@
 //!
 //! A cluster without TLS has no policies, and is not asked.
 
+mod links;
+
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
@@ -87,8 +89,16 @@ impl Origins {
         Ok(())
     }
 
-    /// As [`Origins::add_path`], with the directories below it. One that a policy closes to this user is no input.
+    /// Adds the object at a path, what is below it, and what the links there lead to.
     pub(crate) fn add_tree<'a>(&'a mut self, fs: &'a Fs, path: &'a str, input: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.add_directories(fs, path, input).await?;
+            self.add_links(fs, path).await
+        })
+    }
+
+    /// As [`Origins::add_path`], with the directories below it. One that a policy closes to this user is no input.
+    fn add_directories<'a>(&'a mut self, fs: &'a Fs, path: &'a str, input: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             if !fs.client().is_authenticated() {
                 return Ok(());
@@ -146,9 +156,9 @@ impl Origins {
     /// As [`Origins::add_tree`], for an input whose identity the manifest has anyway.
     pub(crate) async fn add_identified(&mut self, fs: &Fs, path: &str, input: &str) -> Result<()> {
         let count = self.to_record.len();
-        self.add_tree(fs, path, input).await?;
+        self.add_directories(fs, path, input).await?;
         self.to_record.truncate(count);
-        Ok(())
+        self.add_links(fs, path).await
     }
 
     fn record(&mut self, volume: &Volume, input: &str, path: &str) -> &mut OriginInodes {

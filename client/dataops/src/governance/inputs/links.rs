@@ -1,0 +1,136 @@
+//! Follows the symbolic links inside an input directory, such as a split that is made of links.
+
+use std::collections::HashSet;
+use std::path::{Path, PathBuf};
+
+use futures::TryStreamExt;
+use futures::future::BoxFuture;
+use weft_client::fs::Fs;
+use weft_client::{Attr, Flags, Kind, Resolved};
+use weft_core::ids::VolumeId;
+
+use super::{Origins, admits};
+use crate::error::{At, Error, Result, visible};
+use crate::governance::governance;
+use crate::path::canonicalize;
+
+const MAX_ENTRIES: usize = 100_000;
+const MAX_LINKS: usize = 10_000;
+/// Each takes room in the result's document.
+const MAX_TARGETS: usize = 64;
+
+#[derive(Default)]
+struct Search {
+    dirs: Vec<PathBuf>,
+    links: Vec<PathBuf>,
+    /// Junctions can form a cycle.
+    entered: HashSet<VolumeId>,
+    entry_count: usize,
+    link_count: usize,
+    is_partial: bool,
+}
+
+impl Origins {
+    /// Adds what the links below `path` lead to, as long as there is a policy that is not passed on yet.
+    pub(super) fn add_links<'a>(&'a mut self, fs: &'a Fs, path: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if !fs.client().is_authenticated() || !may_have_links(&fs.metadata(path).await?) {
+                return Ok(());
+            }
+
+            let known = governance(fs).await?;
+            let mut search = Search { dirs: vec![path.into()], ..Search::default() };
+            let mut covered = vec![canonicalize(fs, path).await?];
+            let mut seen = HashSet::new();
+            let mut unresolved = None;
+            while !known.rules.policies.iter().all(|policy| self.policies.passes_on(&policy.name)) {
+                let Some(link) = search.next_link(fs).await? else { break };
+                let Some(Resolved { volume, found }) = visible(fs.locate(&link).await.map_err(Error::from))? else {
+                    unresolved = Some(link);
+                    continue;
+                };
+
+                // The files of one directory have the same policies.
+                let is_dir = found.kind == Kind::Directory;
+                if !seen.insert((volume.id(), volume.epoch().0, is_dir, if is_dir { found.ino } else { found.parent }))
+                {
+                    continue;
+                }
+
+                let shown = link.display().to_string();
+                let governing = volume.governing(fs.cred(), &[found.ino]).await.at(&shown)?.pop().flatten();
+                let is_open = governing.is_some_and(|governing| admits(&known, &governing));
+                let Some(target) = visible(canonicalize(fs, &shown).await)?.filter(|_| is_open) else {
+                    unresolved = Some(link);
+                    continue;
+                };
+                if volume.is_live() && covered.iter().any(|top| Path::new(&target).starts_with(top)) {
+                    continue;
+                }
+                if covered.len() > MAX_TARGETS {
+                    search.is_partial = true;
+                    break;
+                }
+
+                self.add_directories(fs, &target, &target).await?;
+                if may_have_links(&found) {
+                    search.dirs.push(PathBuf::from(&target));
+                }
+                covered.push(target);
+            }
+
+            let doubt = match unresolved {
+                _ if search.is_partial => {
+                    format!("only a part of {path} was searched for links to strictly governed data")
+                }
+                Some(link) => {
+                    format!("the link {} cannot be followed in the cluster, and passes on no policy", link.display())
+                }
+                None => return Ok(()),
+            };
+            let strict = fs.client().strict_policies().await?;
+            if !strict.iter().all(|policy| self.policies.passes_on(policy)) {
+                self.add_doubt(doubt);
+            }
+            Ok(())
+        })
+    }
+}
+
+impl Search {
+    async fn next_link(&mut self, fs: &Fs) -> Result<Option<PathBuf>> {
+        while self.links.is_empty() && !self.is_partial {
+            let Some(dir) = self.dirs.pop() else { break };
+            visible(self.list(fs, dir).await)?;
+        }
+        Ok(self.links.pop())
+    }
+
+    async fn list(&mut self, fs: &Fs, dir: PathBuf) -> Result<()> {
+        let mut entries = fs.read_dir(dir).await?;
+        while let Some(entry) = entries.try_next().await? {
+            self.entry_count += 1;
+            self.link_count += usize::from(entry.kind() == Kind::Symlink);
+            if self.entry_count > MAX_ENTRIES || self.link_count > MAX_LINKS {
+                self.is_partial = true;
+                break;
+            }
+
+            if entry.kind() == Kind::Symlink {
+                self.links.push(entry.path().to_path_buf());
+            } else if entry.kind() == Kind::Directory
+                && let Some(below) = visible(entry.locate().await.map_err(Error::from))?
+                && may_have_links(&below.found)
+                && (!entry.is_junction() || self.entered.insert(below.volume.id()))
+            {
+                self.dirs.push(entry.path().to_path_buf());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// No link leads out of a path of releases.
+fn may_have_links(dir: &Attr) -> bool {
+    dir.kind == Kind::Directory && !dir.flags().has(Flags::SEALED) && !dir.flags().has(Flags::LEDGER)
+}
