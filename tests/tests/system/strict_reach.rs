@@ -38,7 +38,7 @@ fn only_the_user_who_mounted_passes_a_strict_policy() {
     let shell = admin.clone().with("M", &mount.path);
     shell.run("umask 022; echo a >$M/risk/f; echo a >$M/open/f; weft snapshot create root@s");
 
-    let other = Cluster::start_secure(1);
+    let other = cluster.start_beside();
     let elsewhere = other.shell().with("M", &mount.path);
     elsewhere.run("weft model publish $M/open /m");
     elsewhere.fails("weft model publish $M/risk /m", "policy risk of another cluster");

@@ -74,7 +74,7 @@ fn the_files_in_the_run_go_too_although_the_governor_may_not_read_them() {
 
     admin.run(
         "weft mkdir -m 700 /private; weft model publish f /private
-        weft user add olga --role governance --squash all --out olga
+        weft user add olga --role governance --uids '*' --squash root --out olga
         WEFT_CREDENTIAL=olga weft model erase /private@1 --reason asked; ! weft stat /private/1",
     );
 }
