@@ -63,6 +63,14 @@ impl Volume {
         Ok(all)
     }
 
+    /// The tenants' policies that admit no reader where this volume inherits their names, which are another site's.
+    pub async fn namesakes(&self, cred: &Cred) -> Result<Vec<String>> {
+        match self.ask(cred, VolumeAsk::Namesakes).await? {
+            GovernAnswer::Namesakes(names) => Ok(names),
+            _ => Err(unexpected()),
+        }
+    }
+
     /// Closes a directory to all users who may not read under these policies, until an approver lifts them.
     ///
     /// # Errors

@@ -181,7 +181,11 @@ impl Amender {
 
     fn apply_space(&mut self, later: &Image, space: SpaceId) -> Result<()> {
         let list = later.ask(space, |view| restrictions::all(view, space))?;
-        self.image.amend(space, |out| amend::restrict(out, space, &list))
+        let foreign = later.ask(space, |view| restrictions::foreign_policies(view, space))?;
+        self.image.amend(space, |out| {
+            restrictions::note_foreign(out, space, &foreign)?;
+            amend::restrict(out, space, &list)
+        })
     }
 
     fn apply_cluster(&mut self, image: &Image, later: &Later) -> Result<()> {

@@ -97,6 +97,10 @@ impl Request<'_> {
             VolumeAsk::CoverDerived { dir, inherited } => {
                 Box::pin(self.cover_derived(group, cred, dir, inherited)).await.map(|()| GovernAnswer::Done)
             }
+            VolumeAsk::Namesakes => {
+                let list = |judge: &mut Judge<'_>| Ok(judge.namesakes());
+                group.read(|view| self.judging(view, cred, list)).await.map(GovernAnswer::Namesakes)
+            }
             VolumeAsk::FindHeir { policy, after } => {
                 let find = |judge: &mut Judge<'_>| judge.find_heir(&policy, after);
                 let (path, next) = group.read(|view| self.judging(view, cred, find)).await??;

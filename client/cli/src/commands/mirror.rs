@@ -1,6 +1,6 @@
 //! `weft mirror create|list|status|pause|resume|change|verify|promote|reverse|delete`.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 use serde_json::json;
@@ -465,36 +465,10 @@ fn describe_mirrors(mirrors: &[RemoteVolume]) -> String {
     }
 }
 
-/// A tenant's policy admits no reader in a shared mirror, but applies once the volume stops following its source.
-async fn warn_of_namesakes(client: &Client, volume: &Volume, before: &MirrorState) {
-    const TIMEOUT: Duration = Duration::from_secs(5);
-    let followed = before.target.as_ref().is_some_and(DestinationState::follows);
-    if !followed || !client.is_authenticated() || volume.info().tenant.0 != 0 {
-        return;
-    }
-
-    let names: Vec<String> = match tokio::time::timeout(TIMEOUT, client.governance()).await {
-        Ok(Ok(known)) => {
-            known.rules.policies.into_iter().filter(|each| each.tenant.0 != 0).map(|each| each.name).collect()
-        }
-        _ => vec!["they could not be listed".into()],
-    };
-    if !names.is_empty() {
-        let text = format!(
-            "tenants' policies ({}) now decide who reads any result in {} that inherited a policy of the same name",
-            names.join(", "),
-            volume.info().name
-        );
-        let hint = "check with `weft access explain`, and replace such a policy with one of the cluster";
-        output::warning(&Failure::new(text).hint(hint));
-    }
-}
-
 async fn promote(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
-    let (volume, state) = mirror_state(client, name).await?;
+    let target = mirror_state(client, name).await?.1.target;
     apply(client, name, "promote", MirrorOp::Promote).await?;
-    Box::pin(warn_of_namesakes(client, &volume, &state)).await;
-    let text = match state.target.filter(|target| target.base.id != 0) {
+    let text = match target.filter(|target| target.base.id != 0) {
         Some(target) => format!(
             "promoted volume {name}: it is writable, with the contents of {} at {}\n\
              when that site is back, run there: weft mirror reverse {}",
@@ -515,9 +489,6 @@ async fn delete(client: &Client, name: &str, only: Option<RemoteVolume>, all: bo
 
     let op = delete_op(name, &state, only.as_ref(), all)?;
     apply(client, name, "delete", op).await?;
-    if only.is_none() {
-        Box::pin(warn_of_namesakes(client, &volume, &state)).await;
-    }
     let text = match only {
         Some(only) => format!("volume {name} no longer keeps snapshots for {only}"),
         None => format!("volume {name} no longer has any mirror relationships"),

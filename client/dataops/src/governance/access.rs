@@ -9,7 +9,7 @@ use weft_core::access::principal::NOBODY;
 use weft_core::access::{EXECUTE, Object, READ, WRITE, verdict};
 
 use super::{governance, inspect, now_s, origins, time};
-use crate::error::{Error, Result, visible};
+use crate::error::{Error, Result};
 
 /// Whether a user may read or write a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -58,7 +58,7 @@ pub async fn explain(fs: &Fs, path: &str, user: Option<&str>, right: Right) -> R
     let governing = origins::nearest(fs, &path).await?.governing;
     let mut explanation = judge(&known, tenant, &place, &governing, user, right, now_s());
     if let Some(volume) = volume
-        && let Some(rule) = Box::pin(namesake(fs, &known, &volume, &governing, right)).await?
+        && let Some(rule) = Box::pin(namesake(fs, &volume, &governing, right)).await?
     {
         explanation.rules.retain(|each| each.policy != rule.policy);
         explanation.rules.insert(0, rule.clone());
@@ -77,7 +77,7 @@ pub async fn who_can(fs: &Fs, path: &str, right: Right) -> Result<Vec<Explanatio
     let tenant = volume.info().tenant;
     let now = now_s();
     require_governor(&known, tenant)?;
-    if Box::pin(namesake(fs, &known, &volume, &governing, right)).await?.is_some() {
+    if Box::pin(namesake(fs, &volume, &governing, right)).await?.is_some() {
         return Ok(Vec::new());
     }
 
@@ -88,37 +88,20 @@ pub async fn who_can(fs: &Fs, path: &str, right: Right) -> Result<Vec<Explanatio
     Ok(all)
 }
 
-/// The rule that closes a result in a shared mirror or its clone, if a tenant has the name of an inherited policy.
-async fn namesake(
-    fs: &Fs,
-    known: &Governance,
-    volume: &Volume,
-    governing: &Governing,
-    right: Right,
-) -> Result<Option<Rule>> {
-    if right != Right::Read || volume.info().tenant.0 != 0 {
+/// The rule that closes a result in a shared volume, if a tenant has the name of a policy that a mirror has brought.
+async fn namesake(fs: &Fs, volume: &Volume, governing: &Governing, right: Right) -> Result<Option<Rule>> {
+    if right != Right::Read || governing.inherited.is_empty() {
         return Ok(None);
     }
-    let found = governing
-        .inherited
-        .iter()
-        .find(|each| !each.is_lifted && known.rules.policy(&each.policy).is_some_and(|policy| policy.tenant.0 != 0));
-    let Some(inherited) = found else { return Ok(None) };
 
-    let volumes = fs.client().volumes().await?;
-    for related in volumes {
-        if related.space != volume.info().space || !related.is_live() {
-            continue;
-        }
-        let Some(related) = visible(fs.client().volume(&related.name).await.map_err(Error::from))? else { continue };
-        if related.mirror_state(fs.cred()).await?.target.is_some_and(|target| target.follows()) {
-            let name = &inherited.policy;
-            let reason =
-                format!("policy {name} is a tenant's, and so admits no reader in a mirror that all tenants share");
-            return Ok(Some(Rule { policy: Some(name.clone()), allows: false, reason }));
-        }
-    }
-    Ok(None)
+    let namesakes = volume.namesakes(fs.cred()).await?;
+    let found = governing.inherited.iter().find(|each| !each.is_lifted && namesakes.contains(&each.policy));
+    Ok(found.map(|inherited| {
+        let name = &inherited.policy;
+        let reason =
+            format!("policy {name} is a tenant's, and so admits no reader in a shared volume from another site");
+        Rule { policy: Some(name.clone()), allows: false, reason }
+    }))
 }
 
 pub(super) fn caller(known: &Governance) -> Result<&Principal> {

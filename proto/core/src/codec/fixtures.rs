@@ -213,7 +213,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_past(PgId(7)) site_peer(SiteId(7)) site_pg(PgId(7)) site_token(7) site_trust() site_user(user)
         site_access_key(7) site_rules() site_counters() site_request(7) site_event(true, 7)
         site_catalog(crate::ids::SlotId(7), ino) guard(space) reserved(volume)
-        restriction_hash(space, 7) restriction_cursor(space, volume)
+        restriction_hash(space, 7) restriction_cursor(space, volume) foreign_policies(space)
         ended_clients(space, 7) site_new_group(GroupId(7)) site_next_group() site_client_block(7) site_next_tenant()
         site_volume(volume) small(volume, ino) snapshot(volume, epoch) snapshot_name(volume, &name) space(space)
         write_lease(volume, ino) xattr(volume, ino, &xattr) site_number_skip() bindings(space)

@@ -179,6 +179,8 @@ pub enum VolumeAsk {
     CoverDerived { dir: Birth, inherited: Inherited },
     /// `Heir`; see [`crate::access::guard::Judge::find_heir`]. Nodes before feature level 12 lack it.
     FindHeir { policy: String, after: u64 },
+    /// `Namesakes`. Nodes before feature level 12 lack it.
+    Namesakes,
     /// `Done`. Audits the caller's reads, each as a directory and an inode in it. Nodes before feature level 12 lack it.
     ReportReads { epoch: Option<Epoch>, reads: Vec<(Ino, Ino)> },
 }
@@ -252,6 +254,8 @@ pub enum GovernAnswer {
     StrictPolicies(Vec<String>),
     /// See [`super::uncovered::list`].
     Uncovered(Vec<(String, u64)>),
+    /// See [`crate::access::guard::Judge::namesakes`].
+    Namesakes(Vec<String>),
     /// `None` for an inode that does not exist.
     Governing(Vec<Option<Governing>>),
     /// By id, each with whether the caller may decide it.

@@ -124,6 +124,11 @@ pub(crate) fn restriction_cursor(space: SpaceId, volume: VolumeId) -> Bytes {
     Key::of(GUARDS).u64(space.0).u8(7).u8(1).u64(volume.0).done()
 }
 
+/// The inherited policies that a space first got from another site.
+pub(crate) fn foreign_policies(space: SpaceId) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(7).u8(2).done()
+}
+
 /// The ranges of all spaces and volumes, in key order.
 pub(crate) fn of_all_spaces() -> Vec<KeyRange> {
     let mut ranges: Vec<_> =

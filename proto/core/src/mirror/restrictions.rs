@@ -90,6 +90,23 @@ pub(crate) fn are_mirrored(view: &dyn View, volume: VolumeId) -> Result<bool, Vi
     Ok(false)
 }
 
+/// The policies that a space first inherited as a mirror. Their names are those of another site, also after a promotion.
+pub fn foreign_policies(view: &dyn View, space: SpaceId) -> Result<Vec<String>, ViewError> {
+    Ok(records::get(view, &keys::foreign_policies(space))?.unwrap_or_default())
+}
+
+/// Adds to the [`foreign_policies`].
+pub fn note_foreign(out: &mut Overlay<'_>, space: SpaceId, policies: &[String]) -> Result<(), ViewError> {
+    let mut all = foreign_policies(out, space)?;
+    for policy in policies {
+        if !all.contains(policy) {
+            all.push(policy.clone());
+            out.put(keys::foreign_policies(space), codec::encode(&all));
+        }
+    }
+    Ok(())
+}
+
 /// All restrictions of a space.
 pub fn all(view: &dyn View, space: SpaceId) -> Result<Vec<(Birth, Restriction)>, ViewError> {
     // The table of changes is in another order, which would read a backup's pages at random.

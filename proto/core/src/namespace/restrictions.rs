@@ -21,6 +21,7 @@ use crate::access::principal::check_name;
 use crate::governance::audit::MAX_TEXT;
 use crate::governance::hints::Birth;
 use crate::ids::{Ino, SpaceId, VolumeId};
+use crate::mirror::restrictions::{are_mirrored, note_foreign};
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys, machine};
@@ -64,7 +65,7 @@ pub struct Inherited {
 pub struct RestrictionSummary {
     /// The position of the last change; 0 if there is none.
     pub position: u64,
-    /// All that were ever inherited.
+    /// All that were ever inherited, oldest first.
     pub policies: Vec<String>,
     /// Whether any restriction is an erasure.
     pub has_erasures: bool,
@@ -183,7 +184,15 @@ pub(crate) fn restrict(tx: &mut Tx<'_>, list: &[(Birth, Restriction)]) -> Result
         labels::check_unleased(tx)?;
         tx.out.put(keys::guard(space), codec::encode(&Guard::default()));
     }
-    store(&mut tx.out, space, list).map(|()| Outcome::Stepped { more: false })
+
+    let known = RestrictionSummary::of(&tx.out, space)?.policies.len();
+    store(&mut tx.out, space, list)?;
+
+    let new = RestrictionSummary::of(&tx.out, space)?.policies.split_off(known);
+    if !new.is_empty() && are_mirrored(&tx.out, tx.volume)? {
+        note_foreign(&mut tx.out, space, &new)?;
+    }
+    Ok(Outcome::Stepped { more: false })
 }
 
 /// As [`restrict`], without guarding the space.

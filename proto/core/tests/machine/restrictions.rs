@@ -8,6 +8,7 @@ use weft_core::governance::hints::Birth;
 use weft_core::governance::{Grant, Policy, Rules};
 use weft_core::ids::{Ino, PrincipalId, TenantId, VolumeId};
 use weft_core::level::FeatureLevel;
+use weft_core::mirror::MirrorOp;
 use weft_core::mirror::restrictions::RestrictionCursor;
 use weft_core::namespace::labels::Guard;
 use weft_core::namespace::op::Op;
@@ -189,4 +190,27 @@ fn a_tenants_policy_denies_in_a_shared_mirror_and_its_clones() {
 
     world.rules.policies[0].tenant = TenantId(0);
     assert!(world.reads("ada"));
+}
+
+#[test]
+fn a_tenants_policy_neither_opens_nor_lifts_what_a_former_mirror_received() {
+    for is_foreign in [false, true] {
+        let mut world = World::new();
+        world.rules.policies[0].tenant = TenantId(7);
+        if !is_foreign {
+            world.restrict(world.dir, risk());
+        }
+
+        mirror_reversal::offer(&mut world.group, 77, &mut Vec::new());
+        mirror_reversal::keeps(&mut world.group);
+        world.restrict(world.dir, risk());
+        world.group.own(Command::Op { volume: VOLUME, op: Op::Mirror(MirrorOp::Promote) }).reply.unwrap();
+
+        assert_eq!(world.reads("ada"), !is_foreign);
+        assert_eq!(world.lifts("olga", world.dir), !is_foreign);
+        assert_eq!(world.lifts("maria", world.dir), is_foreign);
+
+        world.rules.policies[0].tenant = TenantId(0);
+        assert!(world.reads("ada"));
+    }
 }

@@ -6,7 +6,7 @@ use crate::access::{STICKY, WRITE, owns, verdict};
 use crate::governance::hints::Birth;
 use crate::governance::{Decision, Governing, Right, governs};
 use crate::ids::{Epoch, Ino, SpaceId};
-use crate::mirror::restrictions::are_mirrored;
+use crate::mirror::restrictions::{are_mirrored, foreign_policies};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Inode, Kind};
 use crate::namespace::records;
@@ -106,12 +106,28 @@ impl<'a> Judge<'a> {
         Ok(Ok(()))
     }
 
-    /// In a mirror that all tenants share, a tenant's policy may be a mere namesake of the source's, and so denies.
-    pub(super) fn decide_inherited(&self, policy: &str) -> Decision<'a> {
-        if self.subject.tenant.0 == 0
+    /// The tenants' policies that the caller sees, and that admit no reader where this volume inherits their names.
+    pub fn namesakes(&self) -> Vec<String> {
+        let seen = self.subject.rules.policies.iter().filter(|policy| self.subject.user.sees(policy.tenant));
+        seen.map(|policy| policy.name.clone()).filter(|name| self.is_namesake(name)).collect()
+    }
+
+    /// In a volume that all tenants share, a tenant's policy may be a mere namesake of one from another site. It counts
+    /// as one if the store fails.
+    pub(super) fn is_namesake(&self, policy: &str) -> bool {
+        self.subject.tenant.0 == 0
             && self.subject.rules.policy(policy).is_some_and(|known| known.tenant.0 != 0)
-            && are_mirrored(self.view, self.volume).unwrap_or(true)
-        {
+            && self.may_be_foreign(policy).unwrap_or(true)
+    }
+
+    fn may_be_foreign(&self, policy: &str) -> Result<bool, Fail> {
+        let (space, _) = self.summary()?;
+        let is_foreign = foreign_policies(self.view, *space)?.iter().any(|name| name == policy);
+        Ok(is_foreign || are_mirrored(self.view, self.volume)?)
+    }
+
+    pub(super) fn decide_inherited(&self, policy: &str) -> Decision<'a> {
+        if self.is_namesake(policy) {
             return Decision::Unknown;
         }
         self.subject.rules.decide_inherited(policy, self.subject.user, self.subject.now)

@@ -3,10 +3,10 @@
 use super::paths::{names_to, text};
 use super::place::descend;
 use super::{Judge, seen, split};
-use crate::governance::Right;
 use crate::governance::audit::MAX_TEXT;
 use crate::governance::hints::Birth;
 use crate::governance::lifts::{self, Lift};
+use crate::governance::{Right, governs};
 use crate::name::Name;
 use crate::namespace::bindings::mirror_token;
 use crate::namespace::fail::Fail;
@@ -53,7 +53,15 @@ impl Judge<'_> {
         if reason.trim().is_empty() || reason.len() > MAX_TEXT {
             return Err(invalid(format!("a lift needs a reason of at most {MAX_TEXT} bytes")));
         }
-        if !ask.is_request && !lifts::may_lift(self.subject.rules, policy, self.subject.user, self.subject.tenant) {
+        if self.is_namesake(policy) {
+            if ask.is_request || !governs(self.subject.user, self.subject.tenant) {
+                let why =
+                    format!("policy {policy} came from another site: only a governor of the cluster lifts it here");
+                return Err(Refusal::NotTrusted { why }.into());
+            }
+        } else if !ask.is_request
+            && !lifts::may_lift(self.subject.rules, policy, self.subject.user, self.subject.tenant)
+        {
             let why = format!("only the approvers of policy {policy} lift it: ask them with --request");
             return Err(Refusal::NotTrusted { why }.into());
         }
