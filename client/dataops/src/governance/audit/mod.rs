@@ -225,7 +225,9 @@ impl Selector {
 
     /// Keeps the events that concern the filter's path, and gives them their paths in the cluster.
     async fn place_all<T>(&mut self, fs: &Fs, events: &mut Vec<(T, Event)>) -> Result<()> {
-        if let (Some(path), None) = (&self.filter.path, &self.subject) {
+        if let Some(path) = &self.filter.path
+            && self.subject.is_none()
+        {
             fs.client().refresh_map().await?;
             self.subject = Some(Box::new(Subject::resolve(fs, path).await?));
         }

@@ -23,7 +23,9 @@ impl Graph<'_> {
         let mut left = node.document.fingerprints.clone();
         let mut found = Vec::new();
         for at in earlier {
-            if let (Some(left), Some(theirs)) = (&mut left, &self.nodes[at].document.fingerprints) {
+            if let Some(left) = &mut left
+                && let Some(theirs) = &self.nodes[at].document.fingerprints
+            {
                 if left.is_disjoint(theirs) {
                     continue;
                 }
