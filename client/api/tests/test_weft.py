@@ -265,9 +265,12 @@ def test_a_cloned_run_does_not_close_its_original(key):
         client.log_inputs(client.create_run(experiment).info.run_id, inputs)
 
 
-def awaits_search(policy):
+def is_search_pending_or_done(policy):
     status = subprocess.run(["weft", "cluster", "status", "--json"], check=False, stdout=subprocess.PIPE, text=True)
-    return policy in status.stdout
+    if policy in status.stdout:
+        return True
+    trail = subprocess.check_output(["weft", "audit", "--user", "weft.cluster", "--json"], text=True)
+    return policy in trail
 
 
 def test_an_input_of_a_finished_run_asks_for_a_search(ada, experiment):
@@ -279,7 +282,7 @@ def test_an_input_of_a_finished_run_asks_for_a_search(ada, experiment):
     client.log_inputs(run, inputs)
 
     assert f"weft policy set {policy} --strict" in client.get_run(run).data.tags["weft.warning"]
-    wait_until(lambda: awaits_search(policy))
+    wait_until(lambda: is_search_pending_or_done(policy))
     weft("policy", "set", policy, "--strict", "--orphans", "skip")
     weft("policy", "set", policy, "--read", "u:admin")
 
@@ -311,9 +314,8 @@ def test_a_late_input_closes_consumers_and_reports_a_lost_one(ada, ours, client,
     client.log_inputs(scoring, [DatasetInput(Dataset("m", "d1", "local", json.dumps({"uri": f"/models/{name}@1"})))])
 
     policy, inputs = governed_inputs()
-    for _ in range(2):
-        with pytest.raises(MlflowException, match=f"weft policy set {policy} --strict"):
-            client.log_inputs(run, inputs)
+    with pytest.raises(MlflowException, match=f"weft policy set {policy} --strict"):
+        client.log_inputs(run, inputs)
     with refused(DENIED):
         ada.use().get_run(scoring)
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tokio::task::JoinSet;
 use weft_client::{ConnectError, ConnectOptions, Connector, Resources};
 use weft_node::disk::RealDisk;
 use weft_node::env::NodeEnv;
@@ -24,6 +25,8 @@ use crate::failure::Failure;
 /// A running node and the lock on its data directory.
 pub(crate) struct Running {
     node: Node,
+    /// Empty without TLS or metadata.
+    covering: JoinSet<()>,
     _lock: DataDirLock,
 }
 
@@ -34,7 +37,8 @@ impl Running {
     }
 
     /// Stops the node cleanly.
-    pub(crate) async fn shutdown(self) {
+    pub(crate) async fn shutdown(mut self) {
+        self.covering.shutdown().await;
         self.node.shutdown().await;
     }
 }
@@ -68,7 +72,12 @@ pub(crate) async fn start(settings: Settings) -> Result<Running, Failure> {
 
     let node = Node::start_with_tiers(settings, parts, Arc::new(crate::tier_stores::Vaults)).await;
     let node = node.map_err(|error| Failure::new(format!("start the node in {data_dir}: {error}")))?;
-    Ok(Running { node, _lock: lock })
+
+    let mut covering = JoinSet::new();
+    if secure && let Some(groups) = node.groups() {
+        covering.spawn(crate::covering::run(groups.clone(), node.addr().to_string()));
+    }
+    Ok(Running { node, covering, _lock: lock })
 }
 
 /// Fails unless the node uses only loopback addresses, as plaintext clusters must.

@@ -7,6 +7,7 @@ mod args;
 mod commands;
 mod confirm;
 mod connect;
+mod covering;
 mod dev;
 mod failure;
 mod human;
@@ -29,7 +30,7 @@ use args::{Cli, Command};
 use failure::Failure;
 
 fn main() -> ExitCode {
-    if let Some(code) = weft_console::parquet::decode_if_asked() {
+    if let Some(code) = weft_console::parquet::decode_if_asked().or_else(covering::run_if_asked) {
         return code;
     }
 

@@ -231,7 +231,7 @@ impl Problem {
             }
             VolumeWithoutRecords { .. } => "delete the volume, and restore it from a mirror",
             VolumeLarge { .. } => "put further data into a new volume: `weft volume create NAME --own-group --at PATH`",
-            DerivedDataOpen { .. } => "as a governor of this site, run `weft policy set NAME --strict`",
+            DerivedDataOpen { .. } => "if this lasts, as a governor of this site, run `weft policy set NAME --strict`",
             PromotionWaiting { .. } => {
                 "wait; if it lasts, end the client whose lease `weft session list` shows as recalled"
             }

@@ -11,7 +11,7 @@ use weft_core::access::principal::Principal;
 use weft_core::governance::audit::{self, Event, action};
 use weft_core::governance::{
     self, Change, GovernAnswer, GovernAsk, Rules, catalog, erasures, governs, holds, proposals, protection, releases,
-    requests,
+    requests, service_account,
 };
 use weft_core::ids::{NodeId, PrincipalId, SlotId};
 use weft_core::level::FeatureLevel;
@@ -133,6 +133,7 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
     let now = leader.trust_admin.clock.now();
     let caller = match by {
         PrincipalId(0) => None,
+        id if id == service_account::ID => Some(service_account::principal()),
         id => Some(access_keys::user(view, id).map_err(failed)?.ok_or(Refusal::Denied)?.principal),
     };
     let answer = match ask {

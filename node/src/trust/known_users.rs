@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
-use weft_core::governance::Rules;
+use weft_core::governance::{Rules, service_account};
 use weft_core::ids::SiteId;
 use weft_core::site::trust;
 use weft_core::view::{View, ViewError};
@@ -103,7 +103,8 @@ pub(crate) fn for_node(
     }
 
     let live = trust::users(view)?.into_iter().filter(|user| !user.revoked);
-    let digests = live.map(|user| digest(&Name::User(UserName { site, principal: user.principal })));
+    let principals = live.map(|user| user.principal).chain([service_account::principal()]);
+    let digests = principals.map(|principal| digest(&Name::User(UserName { site, principal })));
     Ok(Some(pb::KnownUsers { version, digests: digests.collect() }))
 }
 

@@ -19,6 +19,7 @@ pub mod key_store;
 pub(crate) mod known_users;
 pub mod recover_admin;
 pub mod renew;
+pub mod service_account;
 mod sign_in;
 mod tenant_admin;
 pub mod token;

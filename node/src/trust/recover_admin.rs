@@ -199,7 +199,7 @@ fn to_request(ask: pb::RecoverAdmin) -> pb::TrustRequest {
     pb::TrustRequest { envelope: Some(envelope.to_wire()), ask: Some(Ask::RecoverAdmin(ask)) }
 }
 
-fn credential(certificate: pb::Certificate, key: NewKey) -> Credential {
+pub(super) fn credential(certificate: pb::Certificate, key: NewKey) -> Credential {
     let authorities = certificate.authorities.iter().map(|der| der.to_vec());
     Credential::of(certificate.own.to_vec(), key.private, authorities, certificate.until)
 }

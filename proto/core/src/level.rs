@@ -298,6 +298,7 @@ impl SiteCommand {
                     Change::FollowPolicy { .. }
                     | Change::MarkUncovered { .. }
                     | Change::MarkCovered { .. }
+                    | Change::DeferSearch { .. }
                     | Change::NoteInherited { .. },
                 ..
             } => FeatureLevel::REFERENCES,

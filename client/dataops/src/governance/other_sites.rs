@@ -1,4 +1,4 @@
-//! The sites that mirror a policy's data. Only their own governors can cover the results that were derived there.
+//! The sites that mirror a policy's data. Each covers the results that were derived there.
 
 use std::collections::BTreeSet;
 
@@ -38,8 +38,8 @@ pub(super) fn warn<'a>(
 
         for site in sites {
             coverage.warnings.push(format!(
-                "site {site} may have earlier results of this data. They stay open until the change has arrived, and \
-                 a governor runs `weft policy set {policy} --strict` there"
+                "site {site} may have earlier results of this data. It restricts them after the change has arrived, \
+                 provided that policy {policy} is strict there: check `weft cluster status` at that site"
             ));
         }
         Ok(coverage)

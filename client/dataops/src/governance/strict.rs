@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use futures::future::{BoxFuture, join_all};
 use serde::Serialize;
 use weft_client::fs::Fs;
-use weft_client::governance::{Change, PolicyUpdate};
+use weft_client::governance::{Change, PolicyUpdate, TenantId};
 use weft_client::inheritance::Inherited;
 use weft_client::site;
 use weft_core::governance::hints::Birth;
 
-use super::{below, derived, other_sites};
+use super::{below, derived, governance, other_sites, policies};
 use crate::error::{Error, Result};
 use crate::path;
 
@@ -40,7 +40,7 @@ pub struct Coverage {
     pub volumes: Vec<String>,
     /// Everything that could not be examined or restricted, each with the cause.
     pub problems: Vec<String>,
-    /// The [orphans](Orphans) that were skipped, and the results whose source or local input is unknown, and the other sites whose governors must act.
+    /// The [orphans](Orphans) that were skipped, and the results whose source or local input is unknown, and the other sites that may have results.
     pub warnings: Vec<String>,
 }
 
@@ -124,7 +124,7 @@ pub fn cover<'a>(fs: &'a Fs, name: &'a str, orphans: Orphans) -> BoxFuture<'a, R
         let uncovered = fs.client().uncovered_policies().await?;
         let due = uncovered.into_iter().find(|(policy, _)| policy == name);
 
-        let done = restrict_derived(fs, name, orphans).await?;
+        let done = restrict_derived(fs, name, orphans, None).await?;
         if let Some((policy, events)) = due
             && done.problems.is_empty()
         {
@@ -134,7 +134,25 @@ pub fn cover<'a>(fs: &'a Fs, name: &'a str, orphans: Orphans) -> BoxFuture<'a, R
     })
 }
 
-fn restrict_derived<'a>(fs: &'a Fs, name: &'a str, orphans: Orphans) -> BoxFuture<'a, Result<Coverage>> {
+/// As [`cover`], for the cluster's own search after this many `events`. A tenant's users can start it, so their policy
+/// restricts nothing outside their volumes: such a result is a problem.
+pub async fn cover_unattended(fs: &Fs, name: &str, events: u64, orphans: Orphans) -> Result<Coverage> {
+    let known = governance(fs).await?;
+    let tenant = known.rules.policy(name).ok_or_else(|| policies::missing(name))?.tenant;
+
+    let done = restrict_derived(fs, name, orphans, (tenant.0 != 0).then_some(tenant)).await?;
+    if done.problems.is_empty() {
+        fs.client().govern(Change::MarkCovered { policy: name.into(), events }).await?;
+    }
+    Ok(done)
+}
+
+fn restrict_derived<'a>(
+    fs: &'a Fs,
+    name: &'a str,
+    orphans: Orphans,
+    only_in: Option<TenantId>,
+) -> BoxFuture<'a, Result<Coverage>> {
     Box::pin(async move {
         let mut done = Coverage::default();
         match below::cover(fs, name, false).await {
@@ -147,6 +165,11 @@ fn restrict_derived<'a>(fs: &'a Fs, name: &'a str, orphans: Orphans) -> BoxFutur
         loop {
             let mut found = derived::find(fs, name, None, orphans).await?;
             found.covered.retain(|each| tried.insert((each.volume.id, each.dir)));
+            if let Some(tenant) = only_in {
+                for each in found.covered.extract_if(.., |each| each.volume.tenant != tenant) {
+                    done.problems.push(format!("{} is outside the policy's tenant", each.path));
+                }
+            }
             if found.covered.is_empty() {
                 done.problems.extend(found.problems);
                 done.warnings = found.warnings;

@@ -1,7 +1,7 @@
 //! Passes the strict policies of a run's new input on to the run's earlier results, by a breadth-first search.
 //!
-//! The index of dependents lacks some results, such as those of older clients. Only a governor's search finds these, so
-//! the policy is marked as uncovered if they are likely, or if this search fails.
+//! The index of dependents lacks some results, such as those of older clients. Only a search of all volumes finds these,
+//! so the cluster is asked for one: a deferred one unless they are likely, or this search fails.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -39,7 +39,7 @@ struct Search {
 #[derive(Clone, Copy, PartialEq)]
 enum Unindexed {
     None,
-    /// It has files, but is young and still running.
+    /// It may have output, but is young and still running.
     Unlikely,
     Possible,
 }
@@ -70,15 +70,15 @@ impl Tracking {
         if errors.is_empty() {
             return Box::pin(self.report_unindexed(dir, run, policies)).await;
         }
-        if !has_open_result && self.has_governor_searched(run, policies).await? {
+        if !has_open_result && self.was_searched(run, policies).await? {
             return Ok(());
         }
 
         self.ask_for_search(dir, run.id, policies).await?;
         let causes: Vec<String> = errors.iter().take(MAX_CAUSES).map(Error::to_string).collect();
         Err(Error::Denied(format!(
-            "the inputs are logged, but results of the run may be open. A governor must run {}, and attach the policy \
-             to any of these that stays open: {}",
+            "the inputs are logged, but results of the run may be open. The cluster searches for them: repeat the call \
+             later. If it keeps failing, a governor must run {}, and attach the policy to any of these that stays open: {}",
             commands(policies),
             causes.join("; ")
         )))
@@ -93,17 +93,22 @@ impl Tracking {
             return Ok(());
         }
 
-        let unindexed = Box::pin(self.unindexed(dir, run.id)).await?;
-        if unindexed != Unindexed::None {
-            let warning = format!(
-                "an input was logged late. Earlier results of this run stay open if they come from an older client or \
-                 another site, are retired, or name only a directory above it, until a governor of their site runs {}",
-                commands(&new)
-            );
-            warn(dir, run.id, &warning).await?;
-        }
-        if unindexed == Unindexed::Possible {
-            return self.ask_for_search(dir, run.id, &new).await;
+        match Box::pin(self.unindexed(dir, run.id)).await? {
+            Unindexed::None => {}
+            Unindexed::Unlikely => {
+                for policy in &new {
+                    Box::pin(self.fs.client().govern(Change::DeferSearch { policy: policy.clone() })).await?;
+                }
+            }
+            Unindexed::Possible => {
+                let warning = format!(
+                    "an input was logged late, so the cluster searches for further results of this run. If \
+                     `weft cluster status` keeps reporting open results, a governor must run {}",
+                    commands(&new)
+                );
+                warn(dir, run.id, &warning).await?;
+                return self.ask_for_search(dir, run.id, &new).await;
+            }
         }
 
         let note = |run: &mut Run| {
@@ -125,11 +130,12 @@ impl Tracking {
             has_files |= entries.try_next().await?.is_some();
         }
 
-        let is_old = now_ms() - dir.attr.btime.millis() > YOUNG_RUN_MS;
-        if is_old && (has_files || !run.metrics.is_empty() || run.artifact_location.is_some()) {
-            return Ok(Unindexed::Possible);
+        if !has_files && run.metrics.is_empty() && run.artifact_location.is_none() {
+            return Ok(Unindexed::None);
         }
-        Ok(if has_files { Unindexed::Unlikely } else { Unindexed::None })
+
+        let is_old = now_ms() - dir.attr.btime.millis() > YOUNG_RUN_MS;
+        Ok(if is_old { Unindexed::Possible } else { Unindexed::Unlikely })
     }
 
     /// The note follows the mark, so a noted policy without a mark has been searched since.
@@ -142,7 +148,7 @@ impl Tracking {
         runs::update(dir, id, &note).await.map(drop)
     }
 
-    async fn has_governor_searched(&self, run: &Run, policies: &BTreeSet<String>) -> Result<bool> {
+    async fn was_searched(&self, run: &Run, policies: &BTreeSet<String>) -> Result<bool> {
         let due = Box::pin(self.fs.client().visible_uncovered_policies()).await?;
         Ok(policies.is_subset(&run.reported_policies) && due.iter().all(|(policy, _)| !policies.contains(policy)))
     }

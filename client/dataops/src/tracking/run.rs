@@ -60,7 +60,7 @@ pub struct Run {
     /// The strict policies of its inputs that have been passed on to its earlier results.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) covered_policies: BTreeSet<String>,
-    /// Those for which a governor's search has been asked for instead.
+    /// Those for which a search of all volumes has been asked for instead.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) reported_policies: BTreeSet<String>,
     /// What its inputs led to when they were logged.

@@ -75,6 +75,7 @@ code_enum!(Change {
     141 => MarkUncovered { policy },
     142 => MarkCovered { policy, events },
     155 => NoteInherited { volume, policy },
+    180 => DeferSearch { policy },
     70 => SignIn { by, person },
     71 => Readmit { name },
     80 => HoldPin { space, pin, holder },

@@ -12,7 +12,7 @@ use super::protection::{self, Protection, ProtectionUpdate};
 use super::releases;
 use super::requests::{self, RequestState};
 use super::{Counters, Expr, Membership, Policy, Rules, Tenant, governs, rules};
-use super::{sign_in, strict, uncovered};
+use super::{service_account, sign_in, strict, uncovered};
 use crate::access::delegation;
 use crate::access::principal::{FEDERATED, Principal, check_name};
 use crate::ids::{PrincipalId, SpaceId, TenantId, VolumeId};
@@ -111,6 +111,8 @@ pub enum Change {
     ApproveProposal { id: u64 },
     /// Notes that a volume inherits a policy, so that no other tenant takes its name. Nodes only; needs feature level 12.
     NoteInherited { volume: VolumeId, policy: String },
+    /// As `MarkUncovered`, if open results are unlikely: the search may wait, and the status does not report it.
+    DeferSearch { policy: String },
 }
 
 impl Change {
@@ -194,18 +196,25 @@ pub(crate) fn apply_from(
         Change::SetPolicy { name, create, update } => cx.set_policy(name, *create, update)?,
         Change::DeletePolicy { name } => cx.delete_policy(name)?,
         Change::SetStrict { policy, is_strict } => cx.set_strict(policy, *is_strict)?,
-        Change::MarkUncovered { policy } => {
+        Change::MarkUncovered { policy } | Change::DeferSearch { policy } => {
             check_name(policy)?;
             if let Some(user) = &cx.author
                 && !cx.rules.decide_inherited(policy, user, now.secs).allows()
             {
                 cx.check_governs(cx.policy(policy)?.tenant)?;
             }
-            uncovered::mark(cx.out, policy)?;
+            match change {
+                Change::DeferSearch { .. } => uncovered::defer(cx.out, policy)?,
+                _ => uncovered::mark(cx.out, policy)?,
+            }
         }
         Change::MarkCovered { policy, events } => {
-            cx.check_governs(cx.policy(policy)?.tenant)?;
+            let tenant = cx.policy(policy)?.tenant;
+            cx.check_governs(tenant)?;
             uncovered::clear(cx.out, policy, *events)?;
+            if by == service_account::ID {
+                cx.record(tenant, "policy-covered", format!("policy {policy}"))?;
+            }
         }
         Change::SetUser { name, groups, roles } => cx.set_user(name, groups, roles)?,
         Change::Request { policy, path, reason, seconds } => requests::create(&mut cx, policy, path, reason, *seconds)?,
@@ -288,6 +297,9 @@ pub(crate) fn apply_from(
 fn principal(view: &dyn View, rules: &Rules, id: PrincipalId) -> Result<Option<Principal>, Fail> {
     if id.0 == 0 {
         return Ok(None);
+    }
+    if id == service_account::ID {
+        return Ok(Some(service_account::principal()));
     }
     let user = access_keys::user(view, id)?.ok_or(Refusal::Denied)?;
     Ok(Some(rules.current(&user.principal).into_owned()))

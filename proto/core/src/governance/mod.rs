@@ -18,6 +18,7 @@ pub mod protection;
 pub mod releases;
 pub mod requests;
 mod rules;
+pub mod service_account;
 mod sign_in;
 pub mod strict;
 #[cfg(test)]

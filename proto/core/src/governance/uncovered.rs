@@ -1,6 +1,6 @@
 //! The strict policies that a mirror, a restore or a late input has brought to data that may have results already.
 //!
-//! Only a governor's client searches for those. Each policy counts such events, and records the count at which the last
+//! The cluster or a governor searches for those. Each policy counts such events, and records the count at which the last
 //! complete search began, so an event during a search is not lost.
 
 use super::strict;
@@ -8,23 +8,58 @@ use crate::site::records::get;
 use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys};
 
-/// The strict policies that need a search, each with its count of events.
+/// A search that a strict policy needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PendingSearch {
+    /// The policy's name.
+    pub policy: String,
+    /// Its count of events.
+    pub events: u64,
+    /// None of those since the last search is likely to have left results open.
+    pub is_deferred: bool,
+}
+
+/// All searches that are needed.
 ///
 /// # Errors
 /// The store failed, or a record does not decode.
-pub fn list(view: &dyn View) -> Result<Vec<(String, u64)>, ViewError> {
+pub fn pending(view: &dyn View) -> Result<Vec<PendingSearch>, ViewError> {
     let mut found = Vec::new();
     for policy in strict::names(view)? {
         let (events, searched) = counts(view, &policy)?;
         if searched < events {
-            found.push((policy, events));
+            let is_deferred = events - searched <= deferred(view, &policy)?;
+            found.push(PendingSearch { policy, events, is_deferred });
         }
     }
     Ok(found)
 }
 
+/// The strict policies that need a search which is not deferred, each with its count of events.
+///
+/// # Errors
+/// As [`pending`].
+pub fn list(view: &dyn View) -> Result<Vec<(String, u64)>, ViewError> {
+    let urgent = pending(view)?.into_iter().filter(|each| !each.is_deferred);
+    Ok(urgent.map(|each| (each.policy, each.events)).collect())
+}
+
 /// The policy need not be strict, or exist, yet.
 pub(crate) fn mark(out: &mut Overlay<'_>, policy: &str) -> Result<(), ViewError> {
+    if deferred(out, policy)? > 0 {
+        out.remove(keys::site_deferred_searches(policy));
+    }
+    count_event(out, policy)
+}
+
+pub(super) fn defer(out: &mut Overlay<'_>, policy: &str) -> Result<(), ViewError> {
+    let count = deferred(out, policy)? + 1;
+    out.put(keys::site_deferred_searches(policy), codec::encode(&count));
+    count_event(out, policy)
+}
+
+fn count_event(out: &mut Overlay<'_>, policy: &str) -> Result<(), ViewError> {
     let (events, searched) = counts(out, policy)?;
     out.put(keys::site_uncovered(policy), codec::encode(&(events + 1, searched)));
     Ok(())
@@ -41,6 +76,10 @@ pub(super) fn clear(out: &mut Overlay<'_>, policy: &str, up_to: u64) -> Result<(
     Ok(())
 }
 
+fn deferred(view: &dyn View, policy: &str) -> Result<u64, ViewError> {
+    Ok(get(view, &keys::site_deferred_searches(policy))?.unwrap_or(0))
+}
+
 fn counts(view: &dyn View, policy: &str) -> Result<(u64, u64), ViewError> {
     Ok(get(view, &keys::site_uncovered(policy))?.unwrap_or_default())
 }
@@ -50,6 +89,21 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+
+    #[test]
+    fn a_deferred_search_is_not_reported_and_hides_no_other() {
+        let records = BTreeMap::from([(keys::site_strict_policies(), codec::encode(&vec!["risk".to_string()]))]);
+        let mut out = Overlay::new(&records);
+        defer(&mut out, "risk").unwrap();
+        assert!(list(&out).unwrap().is_empty());
+
+        mark(&mut out, "risk").unwrap();
+        defer(&mut out, "risk").unwrap();
+        assert_eq!(list(&out).unwrap(), [("risk".to_string(), 3)]);
+
+        clear(&mut out, "risk", 2).unwrap();
+        assert_eq!(pending(&out).unwrap(), [PendingSearch { policy: "risk".into(), events: 3, is_deferred: true }]);
+    }
 
     #[test]
     fn an_event_during_a_search_needs_another() {

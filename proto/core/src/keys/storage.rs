@@ -80,6 +80,11 @@ pub(crate) fn site_uncovered(policy: &str) -> Bytes {
     Key::of(SITE).u8(177).name(policy.as_bytes()).done()
 }
 
+/// How many of the latest requests for such a search are deferred.
+pub(crate) fn site_deferred_searches(policy: &str) -> Bytes {
+    Key::of(SITE).u8(177).name(policy.as_bytes()).u8(1).done()
+}
+
 /// The site from which a policy was taken.
 pub(crate) fn site_taken_policy(name: &str) -> Bytes {
     Key::of(SITE).u8(216).name(name.as_bytes()).done()

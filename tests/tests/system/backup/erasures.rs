@@ -91,8 +91,8 @@ fn erasures_and_inheritance_pass_through_a_mirror_to_its_subscriber() {
     wait_for("the erasure", || fails(&between, read) && fails(&there, "weft cat /sites/relay/v/loans/1/rows"));
     between.fails(read, "erased");
 
-    wait_for("the warning", || is_warned(&there));
-    there.run("weft policy set risk --strict");
-    there.fails("weft --credential ann cat /report/1/rows", "denied");
-    assert!(!is_warned(&there));
+    let read_report = "weft --credential ann cat /report/1/rows";
+    wait_for("the edge's own search", || fails(&there, read_report) && !is_warned(&there));
+    there.fails(read_report, "denied");
+    assert!(there.run("weft audit | grep policy-covered").contains("weft.cluster"));
 }

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 
 use super::{Event, SKEW_MS};
 use crate::access::principal::Principal;
-use crate::governance::Counters;
+use crate::governance::{Counters, service_account};
 use crate::ids::{PrincipalId, SlotId, VolumeId};
 use crate::level::FeatureLevel;
 use crate::machine::has_level;
@@ -59,6 +59,7 @@ impl<'a> Author<'a> {
 
     pub(super) fn owns(&self, position: u64, event: &Event) -> bool {
         self.user.name == event.user
+            && event.user != service_account::NAME
             && self.user.sees(event.tenant)
             && self.start.is_none_or(|start| !was_stored_before(start, position, event))
             && self.added.is_none_or(|added| added.millis() <= event.time_ms)
