@@ -1,5 +1,6 @@
 //! Strict policies, and what inherits them. `weft_dataops` has the same by path.
 
+use bytes::Bytes;
 use weft_core::entry::Cred;
 pub use weft_core::governance::Governing;
 use weft_core::governance::{GovernAnswer, GovernAsk, VolumeAsk, governs};
@@ -68,6 +69,32 @@ impl Volume {
         match self.ask(cred, VolumeAsk::Namesakes).await? {
             GovernAnswer::Namesakes(names) => Ok(names),
             _ => Err(unexpected()),
+        }
+    }
+
+    /// The directories of releases that the caller may read, if the volume is guarded. Needs feature level 12.
+    pub async fn find_ledgers(&self, cred: &Cred) -> Result<Vec<Ino>> {
+        self.collect_inodes(cred, VolumeAsk::FindLedgers).await
+    }
+
+    /// Strictly governed inodes that the caller may read, and that one of up to 64 relative paths leads to from some
+    /// directory: at least one for each set of policies. The cost follows the number of the volume's directories.
+    /// Needs feature level 12.
+    pub async fn match_paths(&self, cred: &Cred, paths: Vec<String>) -> Result<Vec<Ino>> {
+        self.collect_inodes(cred, move |cursor| VolumeAsk::MatchPaths { paths: paths.clone(), cursor }).await
+    }
+
+    async fn collect_inodes(&self, cred: &Cred, page_at: impl Fn(Bytes) -> VolumeAsk) -> Result<Vec<Ino>> {
+        let mut all = Vec::new();
+        let mut cursor = Bytes::new();
+        loop {
+            let ask = page_at(cursor);
+            let GovernAnswer::Inodes { list, next } = self.ask(cred, ask).await? else { return Err(unexpected()) };
+            all.extend(list);
+            if next.is_empty() {
+                return Ok(all);
+            }
+            cursor = next;
         }
     }
 

@@ -15,7 +15,6 @@ use crate::governance::junctions;
 use crate::path;
 
 const PAGE: u32 = 1024;
-const MAX_DIRECTORIES: usize = 10_000;
 const MOUNT_TABLE: &str = "/proc/self/mounts";
 
 /// What a mount says about one of its files.
@@ -101,6 +100,7 @@ pub(crate) async fn directories(top: &Path) -> Result<(Vec<String>, bool)> {
     blocking(move || {
         let mut found = vec![String::new()];
         let mut left = vec![top.clone()];
+        let mut is_complete = true;
         while let Some(dir) = left.pop() {
             let skipped = [ErrorKind::PermissionDenied, ErrorKind::NotFound, ErrorKind::NotADirectory];
             match subdirectories(&dir) {
@@ -111,11 +111,11 @@ pub(crate) async fn directories(top: &Path) -> Result<(Vec<String>, bool)> {
 
             match dir.strip_prefix(&top).unwrap_or(&dir).to_str() {
                 Some("") => {}
-                Some(path) if found.len() < MAX_DIRECTORIES => found.push(path.to_string()),
-                _ => return Ok((found, false)),
+                Some(path) => found.push(path.to_string()),
+                None => is_complete = false,
             }
         }
-        Ok((found, true))
+        Ok((found, is_complete))
     })
     .await
 }

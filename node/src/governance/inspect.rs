@@ -101,6 +101,16 @@ impl Request<'_> {
                 let list = |judge: &mut Judge<'_>| Ok(judge.namesakes());
                 group.read(|view| self.judging(view, cred, list)).await.map(GovernAnswer::Namesakes)
             }
+            VolumeAsk::FindLedgers(cursor) => {
+                let find = |judge: &mut Judge<'_>| judge.find_ledgers(&cursor);
+                let (list, next) = group.read(|view| self.judging(view, cred, find)).await??;
+                Ok(GovernAnswer::Inodes { list, next })
+            }
+            VolumeAsk::MatchPaths { paths, cursor } => {
+                let find = |judge: &mut Judge<'_>| judge.match_paths(&paths, &cursor);
+                let (list, next) = group.read(|view| self.judging(view, cred, find)).await??;
+                Ok(GovernAnswer::Inodes { list, next })
+            }
             VolumeAsk::FindHeir { policy, after } => {
                 let find = |judge: &mut Judge<'_>| judge.find_heir(&policy, after);
                 let (path, next) = group.read(|view| self.judging(view, cred, find)).await??;

@@ -52,8 +52,10 @@ fn versions_inherit_by_any_spelling_and_their_path_still_works_for_a_denied_user
     intern.run("weft cat /o/3/f >/dev/null");
 
     ada.run("weft model publish rows /v/open --input /v/risk/loans@1 --unlisted");
-    let said = ada.run("weft model publish rows /o --input s3://open/1/f --input s3://external/a.csv 2>&1");
-    assert!(said.contains("an unlisted release") && !said.contains("the input external"), "{said}");
+    for (version, uri) in (4..).zip(["s3://open/1/f", "file:///gone/open/1/f"]) {
+        ada.run(&format!("weft model publish rows /o --input {uri}"));
+        is_denied(&format!("/o/{version}/f"));
+    }
 
     ada.run("weft model annotate /m@1 --tag secret");
     is_denied("/m/.staging/annotations-1.jsonl");
@@ -69,4 +71,38 @@ fn versions_inherit_by_any_spelling_and_their_path_still_works_for_a_denied_user
     ada.run("mkdir -p split/val; ln -s ../../risk/loans/1/f split/val/link; weft put -r split /v/split");
     ada.run("weft model publish rows /linked --input /v/split");
     is_denied("/linked/1/f");
+
+    // The client lists fewer directories than these.
+    ada.run("mkdir -p $(seq -f wide/d%g 260) wide/d1/e/bucket; echo 1 >wide/d1/e/bucket/a.csv");
+    ada.run("weft put -r wide /v/risk/wide");
+    for (version, uri) in (1..).zip(["s3://bucket/a.csv", "file:///gone/a.csv"]) {
+        ada.run(&format!("weft model publish rows /deep --input {uri}"));
+        is_denied(&format!("/deep/{version}/f"));
+    }
+    let said = ada.run("weft model publish rows /deep --input s3://external/a.csv 2>&1");
+    assert!(!said.contains("the input external"), "{said}");
+    intern.run("weft cat /deep/3/f >/dev/null");
+}
+
+#[test]
+fn links_are_recorded_without_a_policy_and_all_are_followed_under_a_strict_one() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let intern = user(&admin, "intern");
+
+    // Links are followed from the last name to the first.
+    admin.run(
+        "weft volume create v; echo 1 >f; mkdir -p t/risk t/few t/many t/broken
+        ln -s ../risk t/few/a; ln -s ../risk t/many/a; ln -s /gone t/broken/a
+        for n in $(seq 70); do mkdir t/d$n; ln -s ../d$n t/many/d$n; done
+        weft put -r t /v/t
+        for name in few many broken; do weft model publish f /$name --input /v/t/$name; done
+        weft policy create risk --read r:admin --write r:admin; weft policy attach risk /v/t/risk",
+    );
+    let said = admin.run("weft policy set risk --strict --orphans skip 2>&1");
+    assert!(said.contains("/many@1 stays open") && said.contains("/v/t/broken/a"), "{said}");
+    intern.fails("weft cat /few/1/f", "ermission denied");
+
+    admin.run("weft model publish f /many --input /v/t/many");
+    intern.fails("weft cat /many/2/f", "ermission denied");
 }

@@ -436,9 +436,9 @@ impl Graph<'_> {
             }
 
             let cause = sources[at].iter().find_map(|source| match source {
-                Source::Missing(id) => {
-                    Some(format!("its input {id} is deleted, at another site, or of an unknown version"))
-                }
+                Source::Missing(id) => Some(format!(
+                    "its input {id} is deleted, at another site, only partly recorded, or of an unknown version"
+                )),
                 Source::Possible(input) if is_closed(*input) => {
                     Some(format!("it has not recorded whether it was made from {}", self.nodes[*input].name()))
                 }

@@ -56,6 +56,11 @@ impl InputPolicies {
         self.strict.append(&mut self.other);
     }
 
+    /// Passes on a strict policy that an input may have.
+    pub(super) fn assume(&mut self, policy: &str, input: &str) {
+        self.strict.entry(policy.into()).or_insert_with(|| input.into());
+    }
+
     pub(crate) fn passes_on(&self, policy: &str) -> bool {
         self.strict.contains_key(policy)
     }

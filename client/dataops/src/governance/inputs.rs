@@ -15,8 +15,8 @@ use weft_client::inheritance::Governing;
 use weft_client::{Flags, Ino, Kind, Resolved, Volume};
 
 use super::inheritance::InputPolicies;
-use super::name_index::NameIndex;
-use super::resolved::{OriginInodes, ResolvedOrigins};
+use super::name_index::{NameIndex, admitting};
+use super::resolved::{OriginInodes, ResolvedOrigin, ResolvedOrigins};
 use super::{governance, now_s, policies, strict};
 use crate::error::{At, Error, Result, optional, visible};
 use crate::path::{canonicalize, split};
@@ -27,8 +27,6 @@ pub(crate) struct Origins {
     pub(crate) policies: InputPolicies,
     /// Loaded for the first input that needs it.
     pub(crate) names: Option<Arc<NameIndex>>,
-    /// The caller is no gateway, and takes the default directories for a gateway's.
-    pub(crate) assumes_roots: bool,
     /// Warnings about inputs whose policies are not known for certain.
     pub(crate) doubt: Option<String>,
     /// Where the result registers as a [consumer](super::consumers).
@@ -37,6 +35,8 @@ pub(crate) struct Origins {
     pub(crate) locations: BTreeSet<String>,
     batches: Vec<Batch>,
     to_record: Vec<OriginInodes>,
+    /// The records of incomplete searches and of dangling links.
+    gaps: BTreeSet<ResolvedOrigin>,
 }
 
 /// Inodes of one input, in one volume or snapshot.
@@ -68,9 +68,48 @@ impl Origins {
 
     pub(crate) fn add_doubt(&mut self, doubt: String) {
         self.doubt = Some(match self.doubt.take() {
+            Some(earlier) if earlier.contains(&doubt) => earlier,
             Some(earlier) => format!("{earlier}; {doubt}"),
             None => doubt,
         });
+    }
+
+    /// Takes over the warnings and gaps of another search.
+    pub(crate) fn add_doubts_of(&mut self, other: Origins) {
+        self.gaps.extend(other.gaps);
+        if let Some(doubt) = other.doubt {
+            self.add_doubt(doubt);
+        }
+    }
+
+    pub(crate) fn passes_on_all(&self, policies: &[String]) -> bool {
+        policies.iter().all(|policy| self.policies.passes_on(policy))
+    }
+
+    /// Fails closed for an input that was not searched completely: it may have any strict policy that admits the user.
+    pub(crate) fn add_unsearched<'a>(&'a mut self, fs: &'a Fs, input: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if !fs.client().is_authenticated() {
+                return Ok(());
+            }
+
+            self.record_partial(input);
+            for policy in admitting(fs).await? {
+                if !self.policies.passes_on(&policy) {
+                    self.policies.assume(&policy, input);
+                    self.add_doubt(format!(
+                        "{input} passes on policy {policy} as a precaution: to avoid that, name smaller directories, \
+                         or their paths in the cluster"
+                    ));
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Makes the result an orphan for a policy that becomes strict later.
+    fn record_partial(&mut self, input: &str) {
+        self.gaps.insert(ResolvedOrigin { path: input.into(), partial: true, ..ResolvedOrigin::default() });
     }
 
     /// Adds those of the inodes that exist. `path` is the input's in the cluster, or empty.
@@ -183,7 +222,7 @@ impl Origins {
                 return Ok(None);
             }
 
-            let mut origins = BTreeSet::new();
+            let mut origins = self.gaps.clone();
             for each in &self.to_record {
                 origins.insert(each.resolve(fs).await?);
             }

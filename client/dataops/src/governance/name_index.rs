@@ -1,17 +1,20 @@
 //! An inverted index from names to directories, over the places where a user may have read strictly governed data.
 //!
-//! It has the attachments, the catalog's paths, and a bounded breadth-first listing below the attachments.
+//! It has the attachments, the catalog's paths, the ledgers of guarded volumes, and a bounded breadth-first listing below
+//! the attachments. Beyond that bound, the servers search.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::Path;
 
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
-use weft_client::Kind;
 use weft_client::fs::Fs;
+use weft_client::{Kind, Volume};
 
 use super::{governance, now_s, policies};
 use crate::catalog::Catalog;
-use crate::error::{Result, visible};
+use crate::error::{At, Error, Result, visible};
+use crate::locate::{DirId, Location, locate_all};
 use crate::path::{components, split};
 
 const MAX_DIRECTORIES: usize = 256;
@@ -22,8 +25,10 @@ const MAX_ENTRIES: usize = 1024;
 pub(crate) struct NameIndex {
     /// The strict policies that admit the user. Without any, the index is empty.
     pub(crate) policies: Vec<String>,
-    /// Some governed directories were not listed.
-    pub(crate) is_partial: bool,
+    /// The volumes with governed directories that were not listed.
+    pub(crate) large_volumes: Vec<Volume>,
+    /// The user may read a ledger, but not learn its path.
+    pub(crate) has_hidden: bool,
     parents: BTreeMap<String, BTreeSet<String>>,
     /// Directories that may have any name.
     unlisted: BTreeSet<String>,
@@ -37,10 +42,10 @@ impl NameIndex {
                 return Ok(index);
             }
 
-            // These include the releases that have inherited a policy.
             for path in Catalog::new(fs.clone()).paths().await? {
                 index.insert(&path);
             }
+            Box::pin(index.add_ledgers(fs)).await?;
 
             let mut tops = Vec::new();
             for policy in Box::pin(policies::list(fs)).await? {
@@ -48,14 +53,42 @@ impl NameIndex {
                     tops.extend(policy.paths);
                 }
             }
-            index.add_trees(fs, tops).await?;
+            for top in index.add_trees(fs, tops).await? {
+                if let Some(found) = visible(fs.locate(&top).await.map_err(Error::from))?
+                    && !index.large_volumes.iter().any(|known| known.is_same(&found.volume))
+                {
+                    index.large_volumes.push(found.volume);
+                }
+            }
             Ok(index)
         })
     }
 
-    /// Adds attachments, and the directories below them.
-    pub(super) async fn add_trees(&mut self, fs: &Fs, tops: Vec<String>) -> Result<()> {
-        let mut left: VecDeque<String> = tops.into_iter().filter(|path| path.starts_with('/')).collect();
+    /// Adds every path that may have a restricted version.
+    async fn add_ledgers(&mut self, fs: &Fs) -> Result<()> {
+        let mut ledgers = BTreeSet::new();
+        for info in fs.client().volumes().await? {
+            if info.is_live() {
+                let volume = fs.client().volume_by_id(info.id).await?;
+                let found = visible(volume.find_ledgers(fs.cred()).await.at(&info.name))?;
+                ledgers.extend(found.into_iter().flatten().map(|ino| DirId::new(info.id, ino)));
+            }
+        }
+
+        for location in locate_all(fs, &ledgers).await?.into_values() {
+            match location {
+                Location::At(path) => self.insert(&path),
+                Location::Hidden | Location::Unknown(_) => self.has_hidden = true,
+                Location::Unattached | Location::Absent => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds attachments, and the directories below them. Returns those that were not listed completely.
+    pub(super) async fn add_trees(&mut self, fs: &Fs, mut tops: Vec<String>) -> Result<Vec<String>> {
+        tops.retain(|path| path.starts_with('/'));
+        let mut left = VecDeque::from(tops.clone());
         left.iter().for_each(|path| self.insert(path));
 
         for _ in 0..MAX_DIRECTORIES {
@@ -64,8 +97,9 @@ impl NameIndex {
                 self.unlisted.insert(dir);
             }
         }
-        self.is_partial = !left.is_empty() || !self.unlisted.is_empty();
-        Ok(())
+
+        tops.retain(|top| left.iter().chain(&self.unlisted).any(|dir| Path::new(dir).starts_with(top)));
+        Ok(tops)
     }
 
     /// The directories in which a relative path may begin. The root is empty.
@@ -106,7 +140,8 @@ impl NameIndex {
     }
 }
 
-async fn admitting(fs: &Fs) -> Result<Vec<String>> {
+/// The strict policies under which the user may read.
+pub(crate) async fn admitting(fs: &Fs) -> Result<Vec<String>> {
     let mut strict = fs.client().strict_policies().await?;
     if !strict.is_empty() {
         let known = governance(fs).await?;

@@ -38,9 +38,12 @@ pub(crate) struct ResolvedOrigin {
     pub(super) trees: BTreeSet<String>,
     /// Those that are versions.
     pub(super) versions: BTreeSet<String>,
-    /// Some directories were closed to the user, who has read them through another's mount.
+    /// Some directories are missing: a search was cut off, or the user has read them through another's mount.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) partial: bool,
+    /// The path is a symbolic link that could not be followed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) dangling: bool,
 }
 
 /// The inodes from which a [`ResolvedOrigin`] is made.

@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-const MAX_ENTRIES: usize = 100_000;
+use rustix::io::Errno;
+
+/// Applies unless a further strict policy can be found.
+pub(super) const MAX_ENTRIES: usize = 100_000;
 /// Each costs several requests, and space in the manifest.
 const MAX_TARGETS: usize = 64;
 
@@ -14,6 +17,7 @@ struct Search<'a> {
     left: VecDeque<PathBuf>,
     seen: BTreeSet<PathBuf>,
     entries: usize,
+    max_entries: usize,
     trees: BTreeSet<PathBuf>,
     /// One for each directory, since its files have the same policies.
     files: BTreeMap<PathBuf, PathBuf>,
@@ -22,8 +26,8 @@ struct Search<'a> {
 
 /// The mount points and the targets on mounts that the canonical path `top` leads to, and whether those are all. It
 /// lists no directory on a mount.
-pub(super) fn targets(top: &Path, points: &[PathBuf]) -> (Vec<PathBuf>, bool) {
-    let mut search = Search { points, ..Search::default() };
+pub(super) fn targets(top: &Path, points: &[PathBuf], max_entries: usize) -> (Vec<PathBuf>, bool) {
+    let mut search = Search { points, max_entries, ..Search::default() };
     if !points.is_empty() {
         search.enter(top.to_path_buf());
     }
@@ -53,7 +57,7 @@ impl Search<'_> {
     fn list(&mut self, dir: &Path) -> io::Result<()> {
         for entry in dir.read_dir()? {
             self.entries += 1;
-            if self.entries > MAX_ENTRIES || self.trees.len() + self.files.len() > MAX_TARGETS {
+            if self.entries > self.max_entries || self.trees.len() + self.files.len() > MAX_TARGETS {
                 self.is_partial = true;
                 self.left.clear();
                 break;
@@ -84,7 +88,8 @@ impl Search<'_> {
     /// The user cannot have read what is absent or closed.
     fn note(&mut self, result: io::Result<()>) {
         let harmless = [ErrorKind::PermissionDenied, ErrorKind::NotFound, ErrorKind::NotADirectory];
-        self.is_partial |= result.is_err_and(|error| !harmless.contains(&error.kind()));
+        let is_loop = |error: &io::Error| Errno::from_io_error(error) == Some(Errno::LOOP);
+        self.is_partial |= result.is_err_and(|error| !harmless.contains(&error.kind()) && !is_loop(&error));
     }
 }
 
@@ -108,7 +113,7 @@ mod tests {
 
         let points = ["mount", "in/below", "inner"].map(|path| top.join(path));
         let expected = ["in/below", "mount/d", "mount/f"].map(|path| top.join(path));
-        assert_eq!(targets(&top.join("in"), &points), (expected.to_vec(), true));
-        assert_eq!(targets(&top.join("mount/f"), &points), (Vec::new(), true));
+        assert_eq!(targets(&top.join("in"), &points, MAX_ENTRIES), (expected.to_vec(), true));
+        assert_eq!(targets(&top.join("mount/f"), &points, MAX_ENTRIES), (Vec::new(), true));
     }
 }

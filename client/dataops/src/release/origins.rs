@@ -11,6 +11,7 @@ use super::ledger::CONCURRENCY;
 use super::{Info, Input, Provenance, Releases, Source, mount_search};
 use crate::error::{At, Error, Result, blocking, visible};
 use crate::governance::inputs::Origins;
+use crate::governance::name_index::admitting;
 use crate::path::join;
 use crate::tracking::Tracking;
 use crate::{RevisionCache, mount};
@@ -41,18 +42,21 @@ impl Releases {
             return Ok(origins);
         }
 
-        origins.assumes_roots = true;
         let tracking = Tracking::new(fs.clone(), Arc::default(), Arc::new(RevisionCache::new(0)));
         for uri in &provenance.external_inputs {
             let Some(local) = local_file(uri) else {
                 tracking.add_location(&mut origins, uri).await?;
                 continue;
             };
+            let strict = if fs.client().is_authenticated() { Box::pin(admitting(fs)).await? } else { Vec::new() };
+            let limit = if origins.passes_on_all(&strict) { mount_search::MAX_ENTRIES } else { usize::MAX };
             let top = local.clone();
-            let search = move || Ok(mount_search::targets(&top.canonicalize().at(top.as_path())?, &mount::points()?));
+            let search =
+                move || Ok(mount_search::targets(&top.canonicalize().at(top.as_path())?, &mount::points()?, limit));
             let (points, is_complete) = blocking(search).await?;
             if !is_complete {
                 origins.add_doubt(format!("only a part of {uri} was searched for links to strictly governed data"));
+                origins.add_unsearched(fs, uri).await?;
             }
 
             Box::pin(self.add_local(&mut origins, &tracking, local, uri)).await?;
@@ -62,7 +66,10 @@ impl Releases {
                     Ok(_) => Box::pin(self.add_local(&mut origins, &tracking, point, &below)).await?,
                     // Another user's private mount.
                     Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
-                    Err(error) => origins.add_doubt(format!("{below} was not searched for strict policies: {error}")),
+                    Err(error) => {
+                        origins.add_doubt(format!("{below} was not searched for strict policies: {error}"));
+                        origins.add_unsearched(fs, &below).await?;
+                    }
                 }
             }
             origins.locations.insert(uri.clone());
@@ -80,6 +87,7 @@ impl Releases {
                 let (dirs, is_complete) = mount::directories(&local).await?;
                 if !is_complete {
                     origins.add_doubt(format!("only a part of {uri} was searched for strict policies"));
+                    origins.add_unsearched(&self.fs, uri).await?;
                 }
                 Box::pin(self.add_source(origins, &Source::Local(local), &dirs)).await?;
                 tracking.add_location(origins, uri).await

@@ -9,9 +9,10 @@ use weft_client::Flags;
 
 use super::locations::{Reached, paths_of, url_path};
 use super::{ModelId, Roots, RunId, Tracking};
-use crate::error::{Error, Result, visible};
+use crate::error::{At, Error, Result, visible};
 use crate::governance::inputs::Origins;
 use crate::governance::name_index::NameIndex;
+use crate::locate::{DirId, Location, locate};
 use crate::path::{components, join};
 
 /// The ids of other MLflow servers are random, and so hardly ever begin with the number of an experiment below this.
@@ -45,7 +46,7 @@ impl Tracking {
             None => Arc::new(NameIndex::load(&self.fs).await?),
         };
         origins.names = Some(index.clone());
-        if index.policies.iter().all(|policy| origins.policies.passes_on(policy)) {
+        if origins.passes_on_all(&index.policies) {
             return Ok(());
         }
 
@@ -69,16 +70,7 @@ impl Tracking {
             found.retain(|each| !inside.starts_with(&join(&each.path, "")));
         }
 
-        // The index lacks the results that are not in the catalog. Only MLflow's gateway is sure of its own URIs.
-        let scheme = location.split(':').next().unwrap_or_default();
-        let may_be_unlisted = !matches!(scheme, "s3" | "s3a" | "s3n" | "http" | "https") || !is_plain_file(longest);
-        let is_own = resolved.is_some() && !origins.assumes_roots && matches!(scheme, "models" | "mlflow-artifacts");
-        let is_release = resolved.iter().chain(&found).any(|each| components(&each.path).any(is_version));
-
         let mut doubt = None;
-        if resolved.is_none() && found.is_empty() && may_be_unlisted {
-            doubt = Some("was not found in the cluster, and passes on no policy".to_string());
-        }
         for Match { path, length } in found {
             let mut own = Origins::default();
             visible(own.add_tree(&self.fs, &path, &path).await)?;
@@ -89,20 +81,29 @@ impl Tracking {
             }
 
             best = best.max(length);
-            let Some(new) = inherited.iter().find(|each| !origins.policies.passes_on(&each.policy)) else { continue };
-            if is_exact || (is_local && length < best) {
-                doubt = Some(format!("may also be {path}, and does not pass on its policy {}", new.policy));
-            } else {
-                origins.add_tree(&self.fs, &path, &path).await?;
+            let counts = !is_exact && (!is_local || length == best);
+            let new = inherited.iter().find(|each| !origins.policies.passes_on(&each.policy));
+            match new {
+                Some(_) if counts => origins.add_tree(&self.fs, &path, &path).await?,
+                Some(new) => {
+                    doubt = Some(format!("may also be {path}, and does not pass on its policy {}", new.policy))
+                }
+                None if counts => origins.add_doubts_of(own),
+                None => {}
             }
         }
 
-        let has_all = index.policies.iter().all(|policy| origins.policies.passes_on(policy));
-        if doubt.is_none() && !has_all && !is_exact {
-            if index.is_partial || (best == 0 && may_be_unlisted) {
-                doubt = Some("may be strictly governed data that was not searched".to_string());
-            } else if !is_local && !is_own && (is_release || matches!(scheme, "models" | "hf")) {
-                doubt = Some("may also be an unlisted release in another gateway's directory".to_string());
+        if !is_exact && !origins.passes_on_all(&index.policies) {
+            let mut wanted = suffixes.clone();
+            wanted.retain(|suffix| !is_local || components(suffix).count() >= best);
+            let is_found = Box::pin(self.add_deep_matches(origins, &index, &wanted, longest)).await? || best > 0;
+
+            // A URL has its whole name, so without a match it is outside the cluster. Runs are not in the index.
+            let is_url = matches!(location.split_once(':'), Some(("s3" | "s3a" | "s3n" | "http" | "https", _)));
+            if !is_found && (!is_url || components(longest).any(is_id)) {
+                doubt = Some("was not found in the cluster, and passes on no policy".to_string());
+            } else if doubt.is_none() && index.has_hidden {
+                doubt = Some("may be a release below a directory that you may not list".to_string());
             }
         }
         if let Some(doubt) = doubt {
@@ -110,6 +111,28 @@ impl Tracking {
                 .add_doubt(format!("the input {longest} {doubt}: if it is there, name it by its path in the cluster"));
         }
         Ok(())
+    }
+
+    /// Lets the servers search the directories that the index lacks. Returns whether anything matches.
+    async fn add_deep_matches(
+        &self,
+        origins: &mut Origins,
+        index: &NameIndex,
+        suffixes: &[String],
+        input: &str,
+    ) -> Result<bool> {
+        let fs = &self.fs;
+        let mut is_found = false;
+        for volume in &index.large_volumes {
+            for ino in volume.match_paths(fs.cred(), suffixes.to_vec()).await.at(input)? {
+                is_found = true;
+                match locate(fs, DirId::new(volume.id(), ino)).await? {
+                    Location::At(path) => origins.add_tree(fs, &path, &path).await?,
+                    _ => origins.add_inodes(fs, vec![(volume.clone(), ino)], input, "").await?,
+                }
+            }
+        }
+        Ok(is_found)
     }
 
     /// The runs and logged models whose ids are in a location. Refuses the URI of one under other roots.
@@ -157,18 +180,6 @@ impl Tracking {
 
 fn is_id(part: &str) -> bool {
     part.parse::<RunId>().is_ok() || part.parse::<ModelId>().is_ok()
-}
-
-/// Whether a component may select a version.
-fn is_version(part: &str) -> bool {
-    part.parse::<u64>().is_ok() || part.contains(['@', '*', '?', '[', '{'])
-}
-
-/// Whether a key looks like that of a file outside all releases, runs and logged models.
-fn is_plain_file(key: &str) -> bool {
-    let extension = key.rsplit_once('/').and_then(|(_, name)| name.rsplit_once('.'));
-    extension.is_some_and(|(_, extension)| extension.bytes().all(|byte| byte.is_ascii_alphabetic()))
-        && !components(key).any(|part| is_version(part) || is_id(part))
 }
 
 /// The relative paths that a location may stand for in some directory, longest first. Only a local path loses

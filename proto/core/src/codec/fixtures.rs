@@ -235,6 +235,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         fence(volume) site_promotion(volume) site_slot_swap(space, 7) snapshot_hold(volume, epoch, &[7])
         site_replaced(volume) site_saved_entry(volume, ino)
         name_backfill() directory_name(volume, ino, epoch, Ino(7), &name)
+        history_name(volume, ino, epoch, Ino(7), &name)
         junction_name(SlotId(7), volume, epoch, ino, &name)
         site_purged_slot(space, SlotId(7)) site_pin_holder(space, 7, 8) site_mirror_dependents(space, 7, SpaceId(8))
         site_received_protections(SlotId(7)) site_own_group(space)

@@ -181,6 +181,10 @@ pub enum VolumeAsk {
     FindHeir { policy: String, after: u64 },
     /// `Namesakes`. Nodes before feature level 12 lack it.
     Namesakes,
+    /// `Inodes`; see [`crate::access::guard::Judge::find_ledgers`]. Needs feature level 12.
+    FindLedgers(Bytes),
+    /// `Inodes`; see [`crate::access::guard::Judge::match_paths`]. Needs feature level 12.
+    MatchPaths { paths: Vec<String>, cursor: Bytes },
     /// `Done`. Audits the caller's reads, each as a directory and an inode in it. Nodes before feature level 12 lack it.
     ReportReads { epoch: Option<Epoch>, reads: Vec<(Ino, Ino)> },
 }
@@ -264,6 +268,8 @@ pub enum GovernAnswer {
     Products { list: Vec<Product>, next: Bytes },
     /// A path if one was found, and the position to go on from, which is 0 at the end.
     Heir { path: Option<String>, next: u64 },
+    /// A page, and the cursor of the next one, which is empty at the end.
+    Inodes { list: Vec<Ino>, next: Bytes },
     /// Its settings and its state.
     AuditArchive(AuditArchive),
 }

@@ -1,6 +1,6 @@
 //! Keys of the [index of names](crate::namespace::names).
 //!
-//! Both kinds of key are two ids, followed by the place of the directory entry: the epoch in which it was superseded
+//! All kinds of key are two ids, followed by the place of the directory entry: the epoch in which it was superseded
 //! (0 if it is current), its directory and its name.
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ pub(super) const NAMES: u8 = 0x30;
 const BACKFILL: u8 = 0;
 const DIRECTORY: u8 = 1;
 const JUNCTION: u8 = 2;
+const HISTORY: u8 = 3;
 
 /// The key at which the backfill goes on.
 pub(crate) fn name_backfill() -> Bytes {
@@ -31,6 +32,27 @@ pub(crate) fn directory_names(volume: VolumeId, ino: Ino) -> KeyRange {
     prefixed(&Key::of(NAMES).u8(DIRECTORY).u64(volume.0).u64(ino.0).done())
 }
 
+/// All [`directory_name`] keys of a volume.
+pub(crate) fn all_directory_names(volume: VolumeId) -> KeyRange {
+    prefixed(&Key::of(NAMES).u8(DIRECTORY).u64(volume.0).done())
+}
+
+/// A second [`directory_name`] for the history of a ledger, by which ledgers are listed.
+pub(crate) fn history_name(volume: VolumeId, ino: Ino, death: Epoch, dir: Ino, name: &Name) -> Bytes {
+    Key::of(NAMES).u8(HISTORY).u64(volume.0).u64(ino.0).u64(death.0).u64(dir.0).name(name.as_bytes()).done()
+}
+
+/// All [`history_name`] keys of a volume.
+pub(crate) fn history_names(volume: VolumeId) -> KeyRange {
+    prefixed(&Key::of(NAMES).u8(HISTORY).u64(volume.0).done())
+}
+
+/// The `ino` of a [`directory_name`] or [`history_name`] key, and the prefix that ends with it.
+pub(crate) fn named_directory(key: &[u8]) -> Result<(Ino, &[u8]), CodecError> {
+    let ino = key.get(10..).and_then(<[u8]>::first_chunk::<8>).ok_or(CodecError::Short)?;
+    Ok((Ino(u64::from_be_bytes(*ino)), &key[..18]))
+}
+
 /// A junction to `slot` that `volume` stores.
 pub(crate) fn junction_name(slot: SlotId, volume: VolumeId, death: Epoch, dir: Ino, name: &Name) -> Bytes {
     Key::of(NAMES).u8(JUNCTION).u64(slot.0).u64(volume.0).u64(death.0).u64(dir.0).name(name.as_bytes()).done()
@@ -41,7 +63,7 @@ pub(crate) fn junction_names(slot: SlotId) -> KeyRange {
     prefixed(&Key::of(NAMES).u8(JUNCTION).u64(slot.0).done())
 }
 
-/// The volume, directory and name in a [`directory_name`] or [`junction_name`] key.
+/// The volume, directory and name in a [`directory_name`], [`history_name`] or [`junction_name`] key.
 pub(crate) fn name_parts(key: &[u8]) -> Result<(VolumeId, Ino, Name), CodecError> {
     let id_at = |at: usize| {
         let id = key.get(at..).and_then(<[u8]>::first_chunk::<8>).ok_or(CodecError::Short)?;

@@ -4,6 +4,7 @@
 //! - The index is a function of the group's records. It has one key for each stored entry of a directory or junction,
 //!   current or retained for a snapshot. [`update`] derives its changes from those of each log entry, so operations,
 //!   clones, mirrors and imports are unaware of it, and no image carries it.
+//! - The entry of a ledger's `.history` has a second key, in a range that lists a volume's ledgers.
 //! - A key is only a candidate. A reader confirms it in the view of the volume that it asks about.
 //! - Entries from below that level may lack their keys while the group [is backfilling](is_backfilling).
 
@@ -13,6 +14,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::fail::Fail;
+use super::flags::HISTORY;
 use super::inode::{Dirent, Inode, Kind, SlotRef};
 use super::labels::ancestry;
 use super::layers::Layers;
@@ -123,7 +125,7 @@ fn places(view: &dyn View, range: KeyRange) -> Result<Vec<(VolumeId, Ino, Name)>
     Ok(found)
 }
 
-/// Adds the changes of the index to those that a log entry makes to the records `before`: at most two for each.
+/// Adds the changes of the index to those that a log entry makes to the records `before`: at most four for each.
 pub(crate) fn update(before: &dyn View, changes: &mut Changes) -> Result<(), ViewError> {
     let mut entries = changes.iter().filter(|(key, _)| keys::is_stored_dirent(key)).peekable();
     if entries.peek().is_none() || !machine::has_level(before, FeatureLevel::REFERENCES)? {
@@ -132,20 +134,20 @@ pub(crate) fn update(before: &dyn View, changes: &mut Changes) -> Result<(), Vie
 
     let mut derived = Changes::new();
     for (key, change) in entries {
-        let old = before.get(key)?.and_then(|value| index_key(key, &value));
-        let new = change.as_ref().and_then(|value| index_key(key, value));
+        let old = before.get(key)?.and_then(|value| index_keys(key, &value));
+        let new = change.as_ref().and_then(|value| index_keys(key, value));
         if old != new {
-            derived.extend(old.map(|old| (old, None)));
-            derived.extend(new.map(|new| (new, Some(codec::encode(&true)))));
+            derived.extend(old.into_iter().flatten().map(|old| (old, None)));
+            derived.extend(new.into_iter().flatten().map(|new| (new, Some(codec::encode(&true)))));
         }
     }
     changes.extend(derived);
     Ok(())
 }
 
-/// The key for a stored directory entry. A file and a tombstone have none. Nor has a damaged record, which fsck
+/// The keys for a stored directory entry. A file and a tombstone have none. Nor has a damaged record, which fsck
 /// reports, and which must stay removable.
-fn index_key(key: &[u8], value: &[u8]) -> Option<Bytes> {
+fn index_keys(key: &[u8], value: &[u8]) -> Option<Vec<Bytes>> {
     let (_, dirent) = codec::decode_born::<Dirent>(value).ok()?;
     if matches!(dirent, Dirent::Inode { kind, .. } if kind != Kind::Directory) {
         return None;
@@ -161,8 +163,14 @@ fn index_key(key: &[u8], value: &[u8]) -> Option<Bytes> {
     let name = Name::parse(keys::name_rest(rest).ok()?.to_vec()).ok()?;
 
     Some(match dirent {
-        Dirent::Inode { ino, .. } => keys::directory_name(volume, ino, death, dir, &name),
-        Dirent::Junction(to) => keys::junction_name(to.slot, volume, death, dir, &name),
+        Dirent::Inode { ino, .. } if name.as_bytes() == HISTORY.as_bytes() => {
+            vec![
+                keys::directory_name(volume, ino, death, dir, &name),
+                keys::history_name(volume, ino, death, dir, &name),
+            ]
+        }
+        Dirent::Inode { ino, .. } => vec![keys::directory_name(volume, ino, death, dir, &name)],
+        Dirent::Junction(to) => vec![keys::junction_name(to.slot, volume, death, dir, &name)],
     })
 }
 
@@ -190,12 +198,12 @@ fn backfill_from(out: &mut Overlay<'_>, from: &Bytes) -> Result<bool, ViewError>
     let mut next = None;
     for range in ranges.filter(|range| range.end > *from) {
         records::scan(out, range.start.max(from.clone())..range.end, |key, value| {
-            if read == STEP_ENTRIES || found.len() == STEP_RECORDS {
+            if read == STEP_ENTRIES || found.len() >= STEP_RECORDS {
                 next = Some(Bytes::copy_from_slice(key));
                 return Ok(ControlFlow::Break(()));
             }
             read += 1;
-            found.extend(index_key(key, value));
+            found.extend(index_keys(key, value).into_iter().flatten());
             Ok(ControlFlow::Continue(()))
         })?;
         if next.is_some() {

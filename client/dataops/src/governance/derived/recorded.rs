@@ -68,6 +68,10 @@ impl Graph<'_> {
     }
 
     pub(super) fn of_origin(&self, origin: &ResolvedOrigin) -> Vec<Source> {
+        if origin.dangling {
+            return vec![Source::Uncertain(origin.path.clone())];
+        }
+
         let has_path = !origin.path.is_empty();
         let name = if has_path { origin.path.clone() } else { format!("{}:/", origin.volume) };
         let mut is_governed = has_path && self.attached.iter().any(|top| is_within(&origin.path, top));

@@ -1,4 +1,6 @@
 //! Follows the symbolic links inside an input directory, such as a split that is made of links.
+//!
+//! The search is exhaustive while it can find a further strict policy. Otherwise it only serves the record, and is bounded.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -12,6 +14,8 @@ use weft_core::ids::VolumeId;
 use super::{Origins, admits};
 use crate::error::{At, Error, Result, visible};
 use crate::governance::governance;
+use crate::governance::name_index::admitting;
+use crate::governance::resolved::ResolvedOrigin;
 use crate::path::canonicalize;
 
 const MAX_ENTRIES: usize = 100_000;
@@ -27,73 +31,88 @@ struct Search {
     entered: HashSet<VolumeId>,
     entry_count: usize,
     link_count: usize,
+    is_bounded: bool,
     is_partial: bool,
 }
 
 impl Origins {
-    /// Adds what the links below `path` lead to, as long as there is a policy that is not passed on yet.
+    /// Adds what the links below `path` lead to.
     pub(super) fn add_links<'a>(&'a mut self, fs: &'a Fs, path: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             if !fs.client().is_authenticated() || !may_have_links(&fs.metadata(path).await?) {
                 return Ok(());
             }
 
-            let known = governance(fs).await?;
-            let mut search = Search { dirs: vec![path.into()], ..Search::default() };
-            let mut covered = vec![canonicalize(fs, path).await?];
-            let mut seen = HashSet::new();
-            let mut unresolved = None;
-            while !known.rules.policies.iter().all(|policy| self.policies.passes_on(&policy.name)) {
-                let Some(link) = search.next_link(fs).await? else { break };
-                let Some(Resolved { volume, found }) = visible(fs.locate(&link).await.map_err(Error::from))? else {
-                    unresolved = Some(link);
-                    continue;
-                };
-
-                // The files of one directory have the same policies.
-                let is_dir = found.kind == Kind::Directory;
-                if !seen.insert((volume.id(), volume.epoch().0, is_dir, if is_dir { found.ino } else { found.parent }))
-                {
-                    continue;
+            let strict = admitting(fs).await?;
+            let followed = Box::pin(self.follow_links(fs, path, &strict)).await;
+            match followed {
+                Err(error) if self.passes_on_all(&strict) => {
+                    tracing::warn!("the links in {path} were not recorded: {error}");
+                    self.record_partial(path);
+                    Ok(())
                 }
+                followed => followed,
+            }
+        })
+    }
 
-                let shown = link.display().to_string();
-                let governing = volume.governing(fs.cred(), &[found.ino]).await.at(&shown)?.pop().flatten();
-                let is_open = governing.is_some_and(|governing| admits(&known, &governing));
-                let Some(target) = visible(canonicalize(fs, &shown).await)?.filter(|_| is_open) else {
-                    unresolved = Some(link);
-                    continue;
-                };
-                if volume.is_live() && covered.iter().any(|top| Path::new(&target).starts_with(top)) {
-                    continue;
-                }
-                if covered.len() > MAX_TARGETS {
-                    search.is_partial = true;
+    async fn follow_links(&mut self, fs: &Fs, path: &str, strict: &[String]) -> Result<()> {
+        let known = governance(fs).await?;
+        let mut search = Search { dirs: vec![path.into()], ..Search::default() };
+        let mut covered = HashSet::from([PathBuf::from(canonicalize(fs, path).await?)]);
+        let mut seen = HashSet::new();
+        let mut unresolved = None;
+        loop {
+            search.is_bounded = self.passes_on_all(strict);
+            let Some(link) = search.next_link(fs).await? else { break };
+            let shown = link.display().to_string();
+            let Some(Resolved { volume, found }) = visible(fs.locate(&link).await.map_err(Error::from))? else {
+                unresolved = Some(shown);
+                continue;
+            };
+
+            // The files of one directory have the same policies.
+            let is_dir = found.kind == Kind::Directory;
+            if !seen.insert((volume.id(), volume.epoch().0, is_dir, if is_dir { found.ino } else { found.parent })) {
+                continue;
+            }
+
+            let governing = volume.governing(fs.cred(), &[found.ino]).await.at(&shown)?.pop().flatten();
+            let is_open = governing.is_some_and(|governing| admits(&known, &governing));
+            let Some(target) = visible(canonicalize(fs, &shown).await)?.filter(|_| is_open) else {
+                unresolved = Some(shown);
+                continue;
+            };
+            if volume.is_live() && Path::new(&target).ancestors().any(|top| covered.contains(top)) {
+                continue;
+            }
+
+            let recorded = self.to_record.len();
+            self.add_directories(fs, &target, &target).await?;
+            if covered.len() > MAX_TARGETS {
+                self.to_record.truncate(recorded);
+                self.record_partial(path);
+                if search.is_bounded {
                     break;
                 }
-
-                self.add_directories(fs, &target, &target).await?;
-                if may_have_links(&found) {
-                    search.dirs.push(PathBuf::from(&target));
-                }
-                covered.push(target);
             }
 
-            let doubt = match unresolved {
-                _ if search.is_partial => {
-                    format!("only a part of {path} was searched for links to strictly governed data")
-                }
-                Some(link) => {
-                    format!("the link {} cannot be followed in the cluster, and passes on no policy", link.display())
-                }
-                None => return Ok(()),
-            };
-            let strict = fs.client().strict_policies().await?;
-            if !strict.iter().all(|policy| self.policies.passes_on(policy)) {
-                self.add_doubt(doubt);
+            if may_have_links(&found) {
+                search.dirs.push(PathBuf::from(&target));
             }
-            Ok(())
-        })
+            covered.insert(PathBuf::from(target));
+        }
+
+        if search.is_partial {
+            self.record_partial(path);
+        }
+        if let Some(link) = unresolved {
+            if !self.passes_on_all(strict) {
+                self.add_doubt(format!("the link {link} cannot be followed in the cluster, and passes on no policy"));
+            }
+            self.gaps.insert(ResolvedOrigin { path: link, dangling: true, ..ResolvedOrigin::default() });
+        }
+        Ok(())
     }
 }
 
@@ -103,6 +122,12 @@ impl Search {
             let Some(dir) = self.dirs.pop() else { break };
             visible(self.list(fs, dir).await)?;
         }
+
+        // These were listed before the bounds applied.
+        if self.is_bounded && self.links.len() > MAX_LINKS {
+            self.links.truncate(MAX_LINKS);
+            self.is_partial = true;
+        }
         Ok(self.links.pop())
     }
 
@@ -111,7 +136,7 @@ impl Search {
         while let Some(entry) = entries.try_next().await? {
             self.entry_count += 1;
             self.link_count += usize::from(entry.kind() == Kind::Symlink);
-            if self.entry_count > MAX_ENTRIES || self.link_count > MAX_LINKS {
+            if self.is_bounded && (self.entry_count > MAX_ENTRIES || self.link_count > MAX_LINKS) {
                 self.is_partial = true;
                 break;
             }

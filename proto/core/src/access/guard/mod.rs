@@ -22,6 +22,7 @@ mod products;
 mod reads;
 mod requests;
 mod scope;
+mod search;
 mod staging;
 mod versions;
 
