@@ -23,6 +23,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const LOCATE_DELAY: Duration = Duration::from_secs(1);
 /// For a check that a read can do without.
 const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a caller's cache outlasts an unanswered check. It is longer, so that an optional check empties none.
+const CACHE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a handle knows from its last check. The open counts as the first.
 pub(super) struct ErasureCheck {
@@ -42,8 +44,7 @@ impl ErasureCheck {
 impl File {
     /// Learns the version of a released file that stays open, so that its retirement can be told from an erasure.
     pub(super) fn locate_version_later(&self) {
-        let is_sealed = self.cached_attr().is_some_and(|attr| attr.flags().has(Flags::SEALED));
-        if !is_sealed || !self.volume().client.shared.servers.reports_reads() {
+        if !self.is_sealed() || !self.volume().client.shared.servers.reports_reads() {
             return;
         }
 
@@ -62,13 +63,25 @@ impl File {
         self.is_unlinked().then_some(ledger)
     }
 
+    /// Whether a cache outside the client may serve the file for a further `period`. If not, it must be emptied: reads
+    /// then wait for the leader, or fail.
+    #[doc(hidden)]
+    pub async fn may_stay_cached(&self, period: Duration) -> bool {
+        let check = self.check_erasure(CHECK_INTERVAL.saturating_sub(period));
+        matches!(timeout(CACHE_TIMEOUT, check).await, Ok(Ok(())))
+    }
+
     pub(super) async fn check_not_erased(&self) -> Result<()> {
+        self.check_erasure(CHECK_INTERVAL).await
+    }
+
+    async fn check_erasure(&self, max_age: Duration) -> Result<()> {
         let volume = self.volume();
-        if self.is_check_due() && volume.client.shared.servers.reports_reads() {
-            if volume.may_have_erasures() {
+        if self.is_check_due(max_age) && volume.client.shared.servers.reports_reads() {
+            if volume.may_have_erasures() || (!volume.is_live() && self.is_sealed()) {
                 self.ask_if_erased().await?;
             } else if !volume.is_live() {
-                // An ungoverned snapshot stays readable while its metadata group is down.
+                // Any other file of a snapshot stays readable while its metadata group is down.
                 let _ = timeout(OPTIONAL_TIMEOUT, self.ask_if_erased()).await;
                 self.handle.erasure.lock().asked = Instant::now();
             }
@@ -76,10 +89,14 @@ impl File {
         self.handle.erasure.lock().erased.clone().map_or(Ok(()), Err)
     }
 
-    fn is_check_due(&self) -> bool {
+    fn is_check_due(&self, max_age: Duration) -> bool {
         let is_unlinked = self.is_unlinked();
         let last = self.handle.erasure.lock();
-        last.erased.is_none() && (last.was_unlinked != is_unlinked || last.asked.elapsed() >= CHECK_INTERVAL)
+        last.erased.is_none() && (last.was_unlinked != is_unlinked || last.asked.elapsed() >= max_age)
+    }
+
+    pub(super) fn is_sealed(&self) -> bool {
+        self.cached_attr().is_some_and(|attr| attr.flags().has(Flags::SEALED))
     }
 
     fn is_unlinked(&self) -> bool {

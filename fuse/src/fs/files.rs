@@ -74,7 +74,10 @@ impl State {
             // open a file that the previous holder replaced or removed.
             return Err(Errno(libc::ESTALE));
         }
-        Ok(self.opened(node, file, &attr, cred, flags, asked).await)
+
+        let opened = self.opened(node, file, &attr, cred, flags, asked).await;
+        self.watch_for_erasure(opened.handle);
+        Ok(opened)
     }
 
     /// Whether the kernel would drop current pages of a large file, only because its lease has ended.

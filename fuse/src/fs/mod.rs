@@ -12,6 +12,7 @@ mod barrier;
 mod capacity;
 mod coherence;
 mod dirs;
+mod erasures;
 mod files;
 mod invalidate;
 mod locks;
