@@ -1,13 +1,15 @@
 //! Applies the erasures, revocations and inheritance of later backups to the one that is being read.
 //!
 //! The later backups are those of the same cluster and of its successors. A restore forks the history, so the newest of
-//! each branch counts; for a space that was purged, the newest that still has it. One that cannot be read is reported,
-//! and fails nothing: it may be the reason for using an older backup.
+//! each branch counts; for a space that was purged, the newest that still has it. If one cannot be read, its
+//! [evidence](crate::evidence) is used, and without that the command fails. A backup of Weft 0.2.1 has left none, and is
+//! only reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::runtime::Handle;
 use weft_core::governance::erasures::Erasure;
 use weft_core::ids::{SiteId, SpaceId};
@@ -17,12 +19,13 @@ use weft_core::level::FeatureLevel;
 use weft_core::mirror::restrictions;
 use weft_core::namespace::inode::ExtentBody;
 use weft_core::namespace::restrictions::Restriction;
-use weft_core::view::Changes;
+use weft_core::view::{Changes, View, ViewError};
 
 use crate::error::{Error, Result, damage};
+use crate::evidence::Successors;
 use crate::format::Manifest;
 use crate::get::image::Image;
-use crate::history::{History, Made};
+use crate::history::Made;
 use crate::index::Index;
 use crate::repository::{Backup, Repository};
 use crate::transfer::Transfer;
@@ -47,6 +50,7 @@ pub(crate) struct Wanted<'a> {
     pub(crate) manifest: &'a Manifest,
     /// If not, only restrictions and erasures are applied.
     pub(crate) has_revocations: bool,
+    pub(crate) skips_unreadable: bool,
 }
 
 /// Amends a backup one space at a time, so that a `get` reads only those that it enters. Use it on a blocking thread,
@@ -58,10 +62,13 @@ pub(crate) struct Amender {
     index: Arc<Index>,
     backup: Backup,
     has_revocations: bool,
+    skips_unreadable: bool,
     /// The newest first.
     later: Arc<[Later]>,
     /// The one that was read last, with its id.
     opened: Option<(String, Image)>,
+    /// The same for evidence.
+    evidence: Option<(String, BTreeMap<Bytes, Bytes>)>,
     covered: BTreeSet<SpaceId>,
 }
 
@@ -72,12 +79,13 @@ struct Later {
     level: FeatureLevel,
     /// The cluster state, and the spaces whose restrictions it has.
     spaces: BTreeSet<SpaceId>,
+    has_evidence: bool,
 }
 
 impl Amender {
     pub(crate) fn new(
         repository: &Repository,
-        history: History,
+        successors: Successors,
         wanted: Wanted<'_>,
         index: Arc<Index>,
     ) -> Result<Amender> {
@@ -86,10 +94,19 @@ impl Amender {
         let mut amended = Amended::default();
 
         let mut later = Vec::new();
-        for Made { id, manifest } in history.0.into_iter().rev().take_while(|made| made.id != wanted.id) {
-            let Ok((cluster, manifest)) = manifest.and_then(|it| Ok((it.backup(&id)?.cluster, it))) else {
-                amended.skipped.push(id);
-                continue;
+        let Successors { made, mut unreadable } = successors;
+        for Made { id, manifest } in made.into_iter().rev() {
+            let has_evidence = manifest.as_ref().is_ok_and(|it| it.has_evidence);
+            let (cluster, manifest) = match manifest.and_then(|it| Ok((it.backup(&id)?.cluster, it))) {
+                Ok(found) => found,
+                Err(cause) if has_evidence => {
+                    unreadable.push((id, cause));
+                    continue;
+                }
+                Err(_) => {
+                    amended.skipped.push(id);
+                    continue;
+                }
             };
             if cluster.site != site && !manifest.predecessors.contains(&site.0) {
                 continue;
@@ -104,7 +121,15 @@ impl Amender {
                 branch: (cluster.site, manifest.term, manifest.skip),
                 level: cluster.level,
                 spaces,
+                has_evidence,
             });
+        }
+
+        for (id, cause) in unreadable {
+            if !wanted.skips_unreadable {
+                return Err(unapplied(&id, &cause));
+            }
+            amended.skipped.push(id);
         }
 
         Ok(Amender {
@@ -114,24 +139,26 @@ impl Amender {
             index,
             backup,
             has_revocations: wanted.has_revocations,
+            skips_unreadable: wanted.skips_unreadable,
             later: later.into(),
             opened: None,
+            evidence: None,
             covered: BTreeSet::new(),
         })
     }
 
     /// Amends all spaces, and returns the changes of their records.
-    pub(crate) fn cover_all(mut self) -> (BTreeMap<SpaceId, Changes>, Amended) {
+    pub(crate) fn cover_all(mut self) -> Result<(BTreeMap<SpaceId, Changes>, Amended)> {
         for (_, part) in self.backup.cluster.parts() {
-            self.cover(part.space());
+            self.cover(part.space())?;
         }
-        (self.image.amendments, self.amended)
+        Ok((self.image.amendments, self.amended))
     }
 
     /// Amends a space by the newest readable backup of each branch.
-    pub(crate) fn cover(&mut self, space: SpaceId) {
+    pub(crate) fn cover(&mut self, space: SpaceId) -> Result<()> {
         if !self.covered.insert(space) {
-            return;
+            return Ok(());
         }
 
         let all = self.later.clone();
@@ -141,19 +168,38 @@ impl Amender {
                 continue;
             }
 
-            let list = if self.apply(later, space).is_ok() {
-                branches.insert(later.branch);
-                &mut self.amended.by
-            } else {
-                &mut self.amended.skipped
+            let list = match self.apply(later, space) {
+                Ok(()) => {
+                    branches.insert(later.branch);
+                    &mut self.amended.by
+                }
+                Err(cause) if later.has_evidence && !self.skips_unreadable => return Err(unapplied(&later.id, &cause)),
+                Err(_) => &mut self.amended.skipped,
             };
             if !list.contains(&later.id) {
                 list.push(later.id.clone());
             }
         }
+        Ok(())
     }
 
-    fn apply(&mut self, later: &Later, space: SpaceId) -> Result<()> {
+    /// Reads from a later backup, or else from its evidence.
+    fn read<T>(&mut self, later: &Later, space: SpaceId, ask: impl Fn(&dyn View) -> Result<T, ViewError>) -> Result<T> {
+        let result = self.open(later).and_then(|image| image.ask(space, &ask));
+        if result.is_ok() || !later.has_evidence {
+            return result;
+        }
+
+        let records = match self.evidence.take() {
+            Some((id, records)) if id == later.id => records,
+            _ => Handle::current().block_on(self.repository.evidence_records(&later.id))?,
+        };
+        let result = ask(&records).map_err(|error| Error::Damaged(format!("backup {} ({error})", later.id)));
+        self.evidence = Some((later.id.clone(), records));
+        result
+    }
+
+    fn open(&mut self, later: &Later) -> Result<&Image> {
         let image = match self.opened.take() {
             Some((id, image)) if id == later.id => image,
             _ => {
@@ -161,11 +207,14 @@ impl Amender {
                 Image::new(self.repository.clone(), &later.id, manifest)?
             }
         };
+        Ok(&self.opened.insert((later.id.clone(), image)).1)
+    }
+
+    fn apply(&mut self, later: &Later, space: SpaceId) -> Result<()> {
         let result = match space == Part::Cluster.space() {
-            true => self.apply_cluster(&image, later),
-            false => self.apply_space(&image, space),
+            true => self.apply_cluster(later),
+            false => self.apply_space(later, space),
         };
-        self.opened = Some((later.id.clone(), image));
 
         // Apart from strict policies, accounts are the newest kind of record that is copied into the cluster state.
         let copied = match self.amended.withdrawn.strict.is_empty() {
@@ -179,8 +228,8 @@ impl Amender {
         result
     }
 
-    fn apply_space(&mut self, later: &Image, space: SpaceId) -> Result<()> {
-        let list = later.ask(space, |view| restrictions::all(view, space))?;
+    fn apply_space(&mut self, later: &Later, space: SpaceId) -> Result<()> {
+        let list = self.read(later, space, |view| restrictions::all(view, space))?;
         let foreign = later.ask(space, |view| restrictions::foreign_policies(view, space))?;
         self.image.amend(space, |out| {
             restrictions::note_foreign(out, space, &foreign)?;
@@ -188,9 +237,9 @@ impl Amender {
         })
     }
 
-    fn apply_cluster(&mut self, image: &Image, later: &Later) -> Result<()> {
+    fn apply_cluster(&mut self, later: &Later) -> Result<()> {
         let space = Part::Cluster.space();
-        let state = image.ask(space, LaterState::read)?;
+        let state = self.read(later, space, LaterState::read)?;
         if self.has_revocations {
             self.image.amend(space, |out| state.revoke(out, &mut self.amended.withdrawn))?;
         }
@@ -243,4 +292,11 @@ impl Amender {
         let text = String::from_utf8_lossy(&start);
         Ok(text.find("sha256:").is_some_and(|at| text[at..].starts_with(digest)))
     }
+}
+
+fn unapplied(id: &str, cause: &Error) -> Error {
+    Error::Invalid(format!(
+        "the erasures and revocations of the later backup {id} cannot be applied: {cause}. Repair that, or add \
+         --skip-unreadable, which may bring back erased data and revoked access"
+    ))
 }

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use futures::{StreamExt, TryStreamExt};
 use weft_client::Client;
 use weft_core::ids::{ChunkId, GroupId, Ino, SpaceId};
+use weft_core::image::amend::amending_keys;
 use weft_core::image::handover::Lineage;
-use weft_core::image::{self, END, ImageAsk, Part, START};
+use weft_core::image::{self, END, ImageAsk, Part, Record, START};
 use weft_core::site::ROOT_VOLUME;
 use weft_core::time::Timestamp;
 use weft_proto::image::{Export, ImageCalls, batches};
@@ -91,20 +92,23 @@ impl Repository {
         let job = Job { repository: self, export: &export, stock: &stock, previous, stored, transfer };
         let copied = export.during(job.run()).await;
         export.close(true).await;
-        let (manifest, packs) = copied?;
+        let (manifest, packs, evidence) = copied?;
 
         let time = export.survey().time;
         let id = new_id(time);
         let recorded = stock.record(self, &id, packs).await?;
-        let manifest = Manifest {
+        let mut manifest = Manifest {
             sequence: history.next_sequence(),
             earlier: history.ids(),
             roster: roster.last,
             skip,
             added_bytes: manifest.added_bytes + recorded,
             is_time_doubted: is_doubted(time, settled.ok()),
+            has_evidence: true,
             ..manifest
         };
+        let evidence_bytes = self.write_evidence(&id, &manifest, evidence).await?;
+        manifest.added_bytes += evidence_bytes;
 
         let backup = manifest.backup(&id)?;
         let name = format!("{BACKUPS}/{id}");
@@ -156,18 +160,21 @@ struct Written {
     /// What it added to the repository.
     added: u64,
     lineage: Option<Lineage>,
+    /// The records that amend older backups.
+    amending: Vec<Record>,
 }
 
 impl Job<'_> {
-    /// Also returns the new packs.
-    async fn run(&self) -> Result<(Manifest, Vec<IndexedPack>)> {
+    /// Also returns the new packs, and the records for its evidence.
+    async fn run(&self) -> Result<(Manifest, Vec<IndexedPack>, Vec<Record>)> {
         let survey = self.export.survey();
         let time_ns = survey.time.secs as u64 * 1_000_000_000 + u64::from(survey.time.nanos);
         let mut manifest = Manifest { time_ns, cluster: survey.cluster.encode(), ..Manifest::default() };
 
         let mut missing = Vec::new();
+        let mut evidence = Vec::new();
         for (group, part) in survey.cluster.parts() {
-            missing.push(self.copy_records(group, &part, &mut manifest).await?);
+            missing.push(self.copy_records(group, &part, &mut manifest, &mut evidence).await?);
         }
         self.export.close(false).await;
 
@@ -175,10 +182,16 @@ impl Job<'_> {
         let chunks = futures::stream::iter(wanted).map(|(of, batch)| self.fetch(of, batch)).buffered(FETCHES);
         let packs = self.repository.write_packs(chunks, self.transfer).await?;
         manifest.added_bytes += packs.iter().map(|pack| pack.bytes() + pack.index_bytes).sum::<u64>();
-        Ok((manifest, packs))
+        Ok((manifest, packs, evidence))
     }
 
-    async fn copy_records(&self, group: GroupId, part: &Part, manifest: &mut Manifest) -> Result<Missing> {
+    async fn copy_records(
+        &self,
+        group: GroupId,
+        part: &Part,
+        manifest: &mut Manifest,
+        evidence: &mut Vec<Record>,
+    ) -> Result<Missing> {
         let space = part.space();
         let read = futures::stream::try_unfold(START, |from| async move {
             if from == END {
@@ -199,24 +212,33 @@ impl Job<'_> {
             let mut chunks = if self.stock.has_base() { self.repository.new_chunks(&draft).await? } else { all };
             chunks.retain(|(chunk, _)| !self.stock.index.has_lasting(*chunk));
 
+            let ranges = amending_keys(space);
+            let amending: Vec<Record> = draft
+                .records
+                .iter()
+                .filter(|(key, _)| ranges.iter().any(|range| range.contains(key)))
+                .cloned()
+                .collect();
+
             let lineage = Lineage::find(&draft.records);
             let bytes = size_of(&draft.records);
             self.transfer.expect(bytes);
             let (page, added) = self.repository.write_page(draft, &self.stored, self.transfer).await?;
             self.transfer.advance(bytes);
-            Ok::<_, Error>(Written { page, chunks, bytes: bytes + chunk_bytes, added, lineage })
+            Ok::<_, Error>(Written { page, chunks, bytes: bytes + chunk_bytes, added, lineage, amending })
         };
         let mut written = std::pin::pin!(drafts.map_ok(write).try_buffered(PAGES_AT_ONCE));
 
         let mut pages = Vec::new();
         let mut missing = Missing { group, space, chunks: Vec::new() };
-        while let Some(Written { page, chunks, bytes, added, lineage }) = written.try_next().await? {
+        while let Some(Written { page, chunks, bytes, added, lineage, amending }) = written.try_next().await? {
             if let Some(lineage) = lineage {
                 manifest.term = lineage.term;
                 manifest.predecessors = lineage.predecessors.iter().map(|site| site.0).collect();
             }
 
             pages.push(page);
+            evidence.extend(amending);
             manifest.bytes += bytes;
             manifest.added_bytes += added;
 

@@ -16,6 +16,7 @@ pub(crate) const PACKS: &str = "packs";
 pub(crate) const INDEX: &str = "index";
 pub(crate) const MERGED: &str = "merged";
 pub(crate) const INVENTORY: &str = "inventory";
+pub(crate) const EVIDENCE: &str = "evidence";
 pub(crate) const LOCKS: &str = "locks";
 pub(crate) const ROSTER: &str = "roster";
 
@@ -76,6 +77,19 @@ pub(crate) struct Manifest {
     /// Identifies the cluster's latest [`weft_core::site::numbers::NumberSkip`], which follows a loss of changes.
     #[prost(uint64, tag = "12")]
     pub(crate) skip: u64,
+    /// Whether it has left [`Evidence`].
+    #[prost(bool, tag = "13")]
+    pub(crate) has_evidence: bool,
+}
+
+/// The erasures, revocations and inheritance that the backup of the same name knows.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Evidence {
+    /// Without its pages.
+    #[prost(message, optional, tag = "1")]
+    pub(crate) manifest: Option<Manifest>,
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) records: Vec<Change>,
 }
 
 /// The state of a repository after a backup, or a step of a prune.

@@ -27,6 +27,7 @@ mod ballot;
 mod cloud;
 mod create;
 mod error;
+mod evidence;
 mod format;
 mod get;
 mod history;

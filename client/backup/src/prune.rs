@@ -7,8 +7,8 @@ use futures::{StreamExt, TryStreamExt};
 use weft_core::ids::SiteId;
 
 use crate::error::{Error, Result};
-use crate::format::{BACKUPS, INDEX, INVENTORY, Inventory, MERGED, PACKS, PAGES, ROSTER};
-use crate::history::{History, Survey};
+use crate::format::{BACKUPS, EVIDENCE, INDEX, INVENTORY, Inventory, MERGED, Manifest, PACKS, PAGES, ROSTER};
+use crate::history::{History, Made, Survey};
 use crate::index::{Entry, Index, Pack};
 use crate::lock::{Lock, Sharing};
 use crate::merged::{IndexedPack, Merger};
@@ -70,7 +70,7 @@ impl Repository {
             let removed: Vec<String> = pruned.removed.iter().cloned().chain(missed).collect();
 
             lock.check()?;
-            let dirs = [BACKUPS, PAGES, PACKS, INDEX, MERGED, INVENTORY, ROSTER];
+            let dirs = [BACKUPS, PAGES, PACKS, INDEX, MERGED, INVENTORY, EVIDENCE, ROSTER];
             let partial: u64 = dirs.into_iter().map(|dir| self.store.remove_partial_files(dir)).sum();
             let manifests: u64 = removed.iter().filter_map(|id| backups.get(id)).map(|listed| listed.bytes).sum();
 
@@ -86,6 +86,9 @@ impl Repository {
             if let Err(error) = sweep.take_inventory(left, &marks, outdated).await {
                 transfer.note(&format!("the prune is complete, but the next backup may read all indexes: {error}"));
             }
+            if let Err(error) = self.prune_evidence(&marks.backups, &removed, lock).await {
+                transfer.note(&format!("the prune is complete, but outdated evidence stays until the next: {error}"));
+            }
             Ok(Pruned { freed_bytes: partial + manifests + garbage.bytes, ..pruned })
         })
         .await
@@ -96,6 +99,7 @@ impl Repository {
         let mut checker = Checker::new(self, &index, false).await?;
         let mut layers = BTreeSet::new();
         let mut latest = BTreeMap::new();
+        let mut backups = Vec::new();
         for id in kept {
             let manifest = self.manifest(id).await?;
             if let Some(fault) = checker.check(&manifest).await?.first() {
@@ -105,9 +109,10 @@ impl Repository {
             latest.insert(manifest.backup(id)?.cluster.site, id.clone());
             let pages = manifest.parts.into_iter().flat_map(|part| part.pages);
             layers.extend(pages.flat_map(|page| page.layers).map(|layer| layer.name));
+            backups.push(Made { id: id.clone(), manifest: Ok(Manifest { parts: Vec::new(), ..manifest }) });
         }
 
-        let marks = Marks { layers, chunks: checker.is_used, latest };
+        let marks = Marks { layers, chunks: checker.is_used, latest, backups };
         Ok((index, marks))
     }
 }
@@ -152,6 +157,7 @@ struct Marks {
     chunks: Vec<bool>,
     /// The id of the last backup of each cluster.
     latest: BTreeMap<SiteId, String>,
+    backups: Vec<Made>,
 }
 
 /// A pack, and its entries that are in use.
@@ -325,8 +331,6 @@ mod tests {
     use weft_core::image::Description;
 
     use super::*;
-    use crate::format::Manifest;
-    use crate::history::Made;
 
     #[test]
     fn backups_after_a_fail_back_or_an_older_copy_displace_none_of_the_discarded_changes() {

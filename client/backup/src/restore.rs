@@ -92,9 +92,11 @@ impl Repository {
             return Err(fault);
         }
 
-        let wanted = Wanted { id: &id, manifest: &manifest, has_revocations: true };
-        let amender = Amender::new(self, history, wanted, index.clone())?;
-        let (amendments, amended) = compute(move || amender.cover_all()).await;
+        let wanted =
+            Wanted { id: &id, manifest: &manifest, has_revocations: true, skips_unreadable: transfer.skips_unreadable };
+        let successors = Box::pin(self.successors(history, &id)).await?;
+        let amender = Amender::new(self, successors, wanted, index.clone())?;
+        let (amendments, amended) = compute(move || amender.cover_all()).await?;
 
         let mut image = backup.cluster.clone();
         image.level = image.level.max(amended.level);

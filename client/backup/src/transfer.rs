@@ -23,6 +23,7 @@ pub struct Transfer {
     bytes_per_s: Option<u64>,
     /// When all bytes so far are paid for: a leaky bucket.
     free_at: Mutex<Option<Instant>>,
+    pub(crate) skips_unreadable: bool,
 }
 
 impl Transfer {
@@ -36,6 +37,12 @@ impl Transfer {
     #[must_use]
     pub fn limited(self, bytes_per_s: u64) -> Transfer {
         Transfer { bytes_per_s: Some(bytes_per_s).filter(|rate| *rate > 0), ..self }
+    }
+
+    /// Whether to read a backup although the erasures and revocations of a later one cannot be applied.
+    #[must_use]
+    pub fn skipping_unreadable(self, skips_unreadable: bool) -> Transfer {
+        Transfer { skips_unreadable, ..self }
     }
 
     pub(crate) fn bytes_per_s(&self) -> Option<u64> {

@@ -8,7 +8,7 @@ use weft_core::ids::{ChunkId, SpaceId};
 use weft_core::image;
 
 use crate::error::{Error, Result, damage};
-use crate::format::{INDEX, Manifest, PAGES, Page};
+use crate::format::{EVIDENCE, INDEX, Manifest, PAGES, Page};
 use crate::index::Index;
 use crate::lock::Lock;
 use crate::repository::Repository;
@@ -51,6 +51,12 @@ impl Repository {
                 verified.faults.extend(self.read_merged(&[]).await?.faults.iter().map(ToString::to_string));
                 checker.read_packs(transfer).await?;
                 verified.faults.extend(checker.bad_packs.iter().map(|pack| checker.damaged(*pack).to_string()));
+
+                for id in self.store.list(EVIDENCE).await?.into_keys() {
+                    if let Err(fault) = damage(self.evidence_manifest(&id).await)? {
+                        verified.faults.insert(fault.to_string());
+                    }
+                }
             }
             verified
                 .faults

@@ -65,8 +65,14 @@ impl Repository {
             let manifest = self.manifest(&id).await?;
 
             let index = Arc::new(Index::load(self).await?);
-            let wanted = Wanted { id: &id, manifest: &manifest, has_revocations: false };
-            let amender = Amender::new(self, history, wanted, index.clone())?;
+            let wanted = Wanted {
+                id: &id,
+                manifest: &manifest,
+                has_revocations: false,
+                skips_unreadable: transfer.skips_unreadable,
+            };
+            let successors = Box::pin(self.successors(history, &id)).await?;
+            let amender = Amender::new(self, successors, wanted, index.clone())?;
 
             let extracted =
                 Extracted { path: dir.join(path.file_name().unwrap_or_default()), backup: id, ..Extracted::default() };
@@ -99,8 +105,8 @@ struct Job {
 impl Job {
     fn run(mut self, path: &Path, dir: &Path) -> Result<Extracted> {
         let space = self.amender.image.resolve(path)?.space;
-        self.amender.cover(space);
-        self.amender.cover(Part::Cluster.space());
+        self.amender.cover(space)?;
+        self.amender.cover(Part::Cluster.space())?;
 
         // It may be erased now.
         let top = self.amender.image.resolve(path)?;
@@ -123,7 +129,7 @@ impl Job {
                 continue;
             }
 
-            self.amender.cover(node.space);
+            self.amender.cover(node.space)?;
             let mut after = None;
             while let Some((last, children)) = self.amender.image.children(&node, after.as_ref())? {
                 for (name, child) in children {

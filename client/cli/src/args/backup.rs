@@ -85,6 +85,9 @@ know are applied.")]
         /// The backup's id, or its start
         #[arg(default_value = "latest")]
         id: String,
+        /// Go on even if a later backup's erasures and revocations cannot be read
+        #[arg(long)]
+        skip_unreadable: bool,
         #[command(flatten)]
         pace: PaceArgs,
     },
@@ -103,6 +106,9 @@ Examples:
         path: ClusterPath,
         /// The local directory that receives it. No file in it is replaced
         dir: PathBuf,
+        /// Go on even if a later backup's erasures and revocations cannot be read
+        #[arg(long)]
+        skip_unreadable: bool,
         #[command(flatten)]
         pace: PaceArgs,
     },

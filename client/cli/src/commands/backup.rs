@@ -37,11 +37,11 @@ pub(crate) async fn run(to: &ConnectArgs, command: BackupCommand, json: bool) ->
             let retention = retention(keep)?;
             prune(&open(&repository).await?, &retention, dry_run, &pace, json).await
         }
-        BackupCommand::Restore { repository, id, pace } => {
-            restore(to, &open(&repository).await?, &id, &pace, json).await
+        BackupCommand::Restore { repository, id, skip_unreadable, pace } => {
+            restore(to, &open(&repository).await?, &id, skip_unreadable, &pace, json).await
         }
-        BackupCommand::Get { repository, id, path, dir, pace } => {
-            get(&open(&repository).await?, &id, &path, &dir, &pace, json).await
+        BackupCommand::Get { repository, id, path, dir, skip_unreadable, pace } => {
+            get(&open(&repository).await?, &id, &path, &dir, skip_unreadable, &pace, json).await
         }
     }
 }
@@ -258,11 +258,15 @@ async fn restore(
     to: &ConnectArgs,
     repository: &Repository,
     id: &str,
+    skip_unreadable: bool,
     pace: &PaceArgs,
     json: bool,
 ) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let restored = repository.restore(&client, id, &transfer(pace)).await.doing("restore the backup")?;
+    let restored = repository
+        .restore(&client, id, &transfer(pace).skipping_unreadable(skip_unreadable))
+        .await
+        .doing("restore the backup")?;
     let backup = &restored.backup;
 
     if let Some((name, before, now)) = restored.fewer_replicas.first() {
@@ -353,11 +357,15 @@ async fn get(
     id: &str,
     path: &ClusterPath,
     dir: &Path,
+    skip_unreadable: bool,
     pace: &PaceArgs,
     json: bool,
 ) -> Result<(), Failure> {
     let from = Path::new(OsStr::from_bytes(path.as_bytes()));
-    let got = repository.get(id, from, dir, &Arc::new(transfer(pace))).await.doing(format!("get {path}"))?;
+    let got = repository
+        .get(id, from, dir, &Arc::new(transfer(pace).skipping_unreadable(skip_unreadable)))
+        .await
+        .doing(format!("get {path}"))?;
     warn_of_unapplied(&got.amended);
     for erased in &got.erased {
         output::warning(&Failure::new(format!("{} was erased, and is left out", escape_path(erased))));

@@ -3,10 +3,11 @@
 //! Each function fails if a record cannot be read.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 
+use super::Part;
 use super::adopt::FIRST_ADMIN;
 use crate::access::guard::split;
 use crate::access::principal::ADMIN;
@@ -48,18 +49,8 @@ pub struct LaterState(BTreeMap<Bytes, Bytes>);
 impl LaterState {
     /// Copies them from the cluster state of an image.
     pub fn read(view: &dyn View) -> Result<LaterState, ViewError> {
-        let samples = [
-            keys::site_rules(),
-            keys::site_strict_policies(),
-            keys::site_user(FIRST_ADMIN),
-            keys::site_access_key(0),
-            keys::site_account(TenantId(0), "", ""),
-            keys::site_request(0),
-            keys::site_erasure(0, 0, 0),
-        ];
-
         let mut all = BTreeMap::new();
-        for table in samples.iter().map(|sample| keys::site_table(sample)) {
+        for table in amending_keys(Part::Cluster.space()) {
             records::scan(view, table, |key, value| {
                 all.insert(Bytes::copy_from_slice(key), value.clone());
                 Ok(ControlFlow::Continue(()))
@@ -232,6 +223,25 @@ impl LaterState {
         }
         Ok(())
     }
+}
+
+/// The records of a space, or of the cluster state, that amend an earlier image.
+pub fn amending_keys(space: SpaceId) -> Vec<Range<Bytes>> {
+    if space != Part::Cluster.space() {
+        let restrictions = keys::restriction_summary(space)..keys::restriction_change(space, u64::MAX);
+        return vec![restrictions];
+    }
+
+    let samples = [
+        keys::site_rules(),
+        keys::site_strict_policies(),
+        keys::site_user(FIRST_ADMIN),
+        keys::site_access_key(0),
+        keys::site_account(TenantId(0), "", ""),
+        keys::site_request(0),
+        keys::site_erasure(0, 0, 0),
+    ];
+    samples.iter().map(|sample| keys::site_table(sample)).collect()
 }
 
 /// Merges restrictions into the records of a space, and guards it if they have policies.

@@ -27,17 +27,28 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
     shell.run("weft user set ann --role intern");
     shell.run("weft dataset erase /v/loans@1 --reason request; weft user revoke bob; weft access revoke 1");
     shell.run(&format!("weft key revoke {revoked}; weft policy set risk --strict"));
-    back_up();
+    let newer = back_up();
 
     shell.fails(&format!("weft backup get $REPO {older} /v/loans/1/rows out"), "erased");
     shell.run(&format!("weft backup get $REPO {older} /v out; test ! -e out/v/loans/1; test -e out/v/loans/2/rows"));
-    let damaged = format!("$REPO/backups/{}", back_up());
+    let damaged = format!("$REPO/backups/{newer}");
     shell.run(&format!("cp {damaged} whole; truncate -s -1 {damaged}"));
+
+    // Without any evidence, the damaged backup is like one of Weft 0.2.1.
+    let get = format!("weft backup get spare {older} /v/loans/1/rows got");
+    shell.fails(&format!("cp -r $REPO spare; {get}"), "version that was erased");
+    shell.fails(&format!("truncate -s -1 spare/evidence/{newer}; {get}"), "--skip-unreadable");
+    assert!(shell.run(&format!("{get} --skip-unreadable 2>&1")).contains("cannot be read"));
+    assert!(shell.run(&format!("rm -r got spare/evidence; {get} 2>&1")).contains("cannot be read"));
+
+    shell.run(&format!("cp -r $REPO/evidence spare/; weft backup prune spare --remove {newer}"));
+    shell.fails(&get, "version that was erased");
+    shell.run("weft backup create spare; weft backup prune spare --keep-last 9");
+    shell.run(&format!("test ! -e spare/evidence/{newer}"));
 
     let copy = cluster.start_beside();
     let there = with_repository(copy.shell(), cluster.directory());
     let said = there.run(&format!("weft backup restore $REPO {older} 2>&1"));
-    assert!(said.contains("cannot be read"), "{said}");
     assert!(said.contains("erased: /v/loans@1") && said.contains("revoked: user bob"), "{said}");
 
     there.fails("weft cat /v/loans/1/rows", "erased");
