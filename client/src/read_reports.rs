@@ -40,6 +40,15 @@ const BACKOFF: Duration = Duration::from_secs(5);
 /// A directory, and the inode that was read in it.
 type Read = (Ino, Ino);
 
+/// How a reader came to the contents.
+#[derive(Clone, Copy)]
+pub(crate) enum Via {
+    /// It opened a file, whose directory may have been removed since. The leader then refuses the read.
+    Open { is_sealed: bool },
+    /// It has just resolved the path, or has created the file.
+    Other,
+}
+
 /// What the reads of one report share.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Scope {
@@ -149,10 +158,16 @@ impl Volume {
     /// # Errors
     /// No leader has taken the report. The contents must then not be handed out.
     pub async fn report_read(&self, cred: &Cred, ino: Ino) -> Result<()> {
-        self.report_read_in(cred, ino, ino).await
+        self.report_read_in(cred, ino, ino, Via::Other).await
     }
 
-    pub(crate) fn report_read_in<'a>(&'a self, cred: &'a Cred, dir: Ino, ino: Ino) -> BoxFuture<'a, Result<()>> {
+    pub(crate) fn report_read_in<'a>(
+        &'a self,
+        cred: &'a Cred,
+        dir: Ino,
+        ino: Ino,
+        via: Via,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let shared = &self.client.shared;
             let Some(scope) = self.report_scope(cred.pid) else { return Ok(()) };
@@ -160,7 +175,14 @@ impl Volume {
             let Some(awaited) = shared.read_reports.admit(scope, (dir, ino), minute) else { return Ok(()) };
 
             let started = Instant::now();
-            send(shared, scope, &awaited).await?;
+            match via {
+                // A batch follows an acknowledged read of the same directory.
+                Via::Open { is_sealed } if awaited.len() == 1 => {
+                    let ask = VolumeAsk::ReportFirstRead { epoch: scope.epoch, dir, ino, is_sealed }.encode();
+                    ask_leader(shared, scope.group, scope.volume, scope.tag, ask).await?;
+                }
+                _ => send(shared, scope, &awaited).await?,
+            }
             shared.read_reports.acknowledge(scope, (dir, ino), started.elapsed());
             Ok(())
         })

@@ -8,6 +8,7 @@ use weft_core::namespace::flags::Flags;
 use super::File;
 use crate::buffers;
 use crate::error::Result;
+use crate::read_reports::Via;
 
 /// A handle reports once in each such period. It is well below the trail's minute, since the clocks may differ.
 const PERIOD_S: i64 = 10;
@@ -31,7 +32,8 @@ impl File {
             if handle.is_audited.load(Ordering::Relaxed) {
                 handle.volume.queue_read(handle.cred.pid, dir, ino);
             } else {
-                handle.volume.report_read_in(&handle.cred, dir, ino).await?;
+                let via = if handle.is_creator { Via::Other } else { Via::Open { is_sealed: self.is_sealed() } };
+                handle.volume.report_read_in(&handle.cred, dir, ino, via).await?;
                 handle.is_audited.store(true, Ordering::Relaxed);
             }
         }

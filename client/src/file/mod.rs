@@ -68,6 +68,8 @@ struct Handle {
     cred: Cred,
     read: bool,
     write: bool,
+    /// Whether this call created the file.
+    is_creator: bool,
     reader: Mutex<Reader>,
     reported: Mutex<Reported>,
     /// The file's count of lost pages when it was opened.
@@ -137,7 +139,7 @@ impl File {
             _ => return Err(Error::unexpected("open")),
         }
 
-        let file = File::new(volume, state, cred, read, write);
+        let file = File::new(volume, state, cred, read, write, false);
         file.locate_version_later();
         Ok(file)
     }
@@ -176,7 +178,7 @@ impl File {
 
             let (state, attr, fresh) = created?;
             if fresh {
-                let file = File::new(volume, state, cred, true, true);
+                let file = File::new(volume, state, cred, true, true, fresh);
                 return Ok((file, attr, true));
             }
 
@@ -214,7 +216,7 @@ impl File {
         }
     }
 
-    fn new(volume: &Volume, state: Arc<FileState>, cred: &Cred, read: bool, write: bool) -> File {
+    fn new(volume: &Volume, state: Arc<FileState>, cred: &Cred, read: bool, write: bool, is_creator: bool) -> File {
         let reported = {
             let errors = &state.lock().errors;
             Reported { failures: errors.failures, losses: errors.losses }
@@ -228,6 +230,7 @@ impl File {
                 cred: cred.clone(),
                 read,
                 write,
+                is_creator,
                 reader: Mutex::default(),
                 reported: Mutex::new(reported),
                 page_losses,

@@ -63,6 +63,36 @@ impl Request<'_> {
         Ok(())
     }
 
+    /// Records a read that has not returned yet, or refuses it if its record would have no path.
+    pub(super) async fn record_first_read(
+        &self,
+        group: &Group,
+        cred: &Cred,
+        epoch: Option<Epoch>,
+        dir: Ino,
+        ino: Ino,
+        is_sealed: bool,
+    ) -> Result<(), Refusal> {
+        self.enforcer.reporter.check_room()?;
+
+        let find = |judge: &mut Judge<'_>| -> Result<Result<Option<Note>, Refusal>, ViewError> {
+            if judge.is_untraceable(epoch, ino, is_sealed)? {
+                return Ok(Err(Refusal::NoInode { volume: self.volume, ino }));
+            }
+            judge.reported_read(epoch, dir, ino).map(Ok)
+        };
+        let found = group.read(|view| self.judging(view, cred, find)).await??;
+        let Some(note) = found else { return Ok(()) };
+        self.note(group, &note);
+
+        // The record has its path from a later view.
+        if group.read_local(|view| self.judging(view, cred, |judge| judge.is_untraceable(epoch, ino, is_sealed)))? {
+            return Err(Refusal::NoInode { volume: self.volume, ino });
+        }
+        self.enforcer.reporter.flush_readers().await;
+        Ok(())
+    }
+
     /// Records a finished copy as a read of its source. Its client might not live to report that.
     pub(crate) async fn record_copy(&self, group: &Group, copied: CopySource) {
         if !self.reports_reads || self.user.name.is_empty() {

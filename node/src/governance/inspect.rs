@@ -119,6 +119,10 @@ impl Request<'_> {
             VolumeAsk::ReportReads { epoch, reads } => {
                 Box::pin(self.record_reads(group, cred, epoch, &reads)).await.map(|()| GovernAnswer::Done)
             }
+            VolumeAsk::ReportFirstRead { epoch, dir, ino, is_sealed } => {
+                Box::pin(self.record_first_read(group, cred, epoch, dir, ino, is_sealed)).await?;
+                Ok(GovernAnswer::Done)
+            }
             VolumeAsk::Attachments => {
                 let list = |view: &dyn View| {
                     let Some((_, record)) = Guard::of_volume(view, self.volume)? else { return Ok(None) };

@@ -161,6 +161,7 @@ code_enum!(VolumeAsk {
     111 => InspectVersions { user, versions },
     112 => CheckOpenFile { epoch, file, is_sealed, version },
     100 => ReportReads { epoch, reads },
+    190 => ReportFirstRead { epoch, dir, ino, is_sealed },
 });
 code_enum!(GovernAnswer {
     1 => Done,

@@ -187,6 +187,8 @@ pub enum VolumeAsk {
     MatchPaths { paths: Vec<String>, cursor: Bytes },
     /// `Done`. Audits the caller's reads, each as a directory and an inode in it. Nodes before feature level 12 lack it.
     ReportReads { epoch: Option<Epoch>, reads: Vec<(Ino, Ino)> },
+    /// As `ReportReads`, for a handle's first read, which waits for it. ESTALE if the trail cannot name its directory.
+    ReportFirstRead { epoch: Option<Epoch>, dir: Ino, ino: Ino, is_sealed: bool },
 }
 
 /// The answer to an [`GovernAsk`] or a [`VolumeAsk`].

@@ -1,6 +1,9 @@
 //! An erasure holds in every copy of the version.
 
-use weft_tests::Cluster;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+use weft_tests::{Cluster, wait_for};
 
 use crate::fsck::flip;
 
@@ -110,4 +113,28 @@ fn an_unreadable_file_in_the_run_fails_the_erasure_and_a_repeat_finishes_it() {
     shell.fails("weft model erase /v/n@1 --reason asked", "--skip-unreadable");
     assert_eq!(shell.json("weft model erase /v/n@1 --reason asked --skip-unreadable --json")["complete"], false);
     shell.run("! weft stat /v/n/1");
+}
+
+#[test]
+#[ignore = "system tier: needs a mount"]
+fn an_open_file_escapes_neither_an_erasure_nor_the_trail() {
+    let mut cluster = Cluster::start_secure(1);
+    let shell = cluster.shell();
+    shell.run(
+        "weft volume create v; weft mkdir -p /v/risk/raw; seq 9999 >f; weft put f /v/risk/raw/f
+        weft policy create p --read p --write p; weft policy attach p /v/risk
+        weft dataset publish f /v/d; weft snapshot create v@s",
+    );
+    let mount = cluster.mount();
+    let open = |path: &str| File::open(mount.path.join(path)).unwrap();
+    let is_readable = |file: &File| file.read_exact_at(&mut [0; 16], 0).is_ok();
+
+    let unread = open("v/risk/raw/f");
+    shell.run("weft rm -r /v/risk/raw");
+    assert!(!is_readable(&unread));
+
+    let cached = open("v/.snapshot/s/d/1/f");
+    assert!(is_readable(&cached));
+    shell.run("weft dataset erase /v/d@1 --reason asked");
+    wait_for("the cached pages to go", || !is_readable(&cached));
 }

@@ -1,7 +1,7 @@
 //! What the audit trail needs to know about an inode that was read.
 
 use super::ledger::MANIFEST;
-use super::{Judge, Note, Target, seen, split};
+use super::{Judge, Note, Target, path_of, seen, split};
 use crate::governance::Right;
 use crate::governance::audit::action;
 use crate::ids::{Epoch, Ino, VolumeId};
@@ -58,6 +58,28 @@ fn find(view: &dyn View, volume: VolumeId, target: &Target) -> Result<ReadFacts,
 }
 
 impl Judge<'_> {
+    /// Whether a read belongs in the trail, but its directory is gone, so that no search by path would find it.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn is_untraceable(&self, epoch: Option<Epoch>, ino: Ino, is_sealed: bool) -> Result<bool, ViewError> {
+        // Any other unknown file may be new under a write lease.
+        let Ok(place) = split(self.place(epoch, ino))? else { return Ok(is_sealed || epoch.is_some()) };
+
+        // A version that is being removed has lost its path already.
+        if is_sealed && ReadFacts::of(self.view, self.volume, &place.target)?.is_bookkeeping {
+            let path = path_of(self.view, self.volume, &place.target)?;
+            if epoch.is_none() && path.contains("/.staging/trash-") && !path.ends_with(MANIFEST) {
+                return Ok(true);
+            }
+        }
+
+        let reaches_root = place.chain.last().is_some_and(|(top, _)| *top == Ino::ROOT);
+        let has_lost_dir = place.chain.iter().any(|(_, inode)| inode.kind == Kind::Directory && inode.nlink == 0);
+        let is_audited = is_sealed || !place.deciding(Right::Read).is_empty();
+        Ok(is_audited && place.inode().nlink == 0 && (has_lost_dir || !reaches_root))
+    }
+
     /// The note for a read that a client reports. If the inode is gone, its directory stands for it.
     ///
     /// It checks no right: the read has happened, and the right may have ended since.
