@@ -18,6 +18,7 @@ use weft_core::site::{NodeJoin, SiteCommand};
 
 use crate::chunk::ChunkServer;
 use crate::env::NodeEnv;
+use crate::governance::Enforcer;
 use crate::identity::{Bootstrap, DataDirError, Identity};
 use crate::map::SharedMap;
 use crate::meta::Groups;
@@ -78,6 +79,7 @@ pub struct Node {
     http_addr: Option<String>,
     map: SharedMap,
     node_state: Arc<NodeState>,
+    enforcer: Arc<Enforcer>,
     stop: watch::Sender<bool>,
     server: JoinHandle<()>,
     ended: watch::Receiver<bool>,
@@ -145,6 +147,9 @@ impl Node {
 
     /// Stops accepting requests, gives those in flight a grace period, and closes the stores.
     pub async fn shutdown(mut self) {
+        // The system group may need this node for its quorum.
+        self.enforcer.drain_events().await;
+
         // Fails only if every task has already ended.
         let _ = self.stop.send(true);
         if tokio::time::timeout(DRAIN, &mut self.server).await.is_err() {
@@ -155,6 +160,11 @@ impl Node {
         if tokio::time::timeout(DRAIN, async { while self.tasks.join_next().await.is_some() {} }).await.is_err() {
             self.tasks.shutdown().await;
         }
+
+        // The requests that were in flight have added events.
+        self.enforcer.drain_events().await;
+        self.enforcer.log_unsent_events();
+
         if tokio::time::timeout(AUDIT_DRAIN, self.audit_writer.join_next()).await.is_err() {
             tracing::error!("the disk did not take the last lines of the audit log");
         }

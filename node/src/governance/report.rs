@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use weft_core::governance::audit::{Event, MAX_BATCH};
 use weft_core::governance::{Change, GovernAnswer, GovernAsk};
@@ -12,6 +13,7 @@ use weft_proto::convert::Envelope;
 use weft_proto::pb::site_server::Site;
 use weft_proto::{pb, status};
 
+use super::Enforcer;
 use super::window::{Access, Window};
 use crate::site::service::SiteService;
 
@@ -164,6 +166,22 @@ impl Reporter {
 
     pub(super) fn leads_the_cluster(&self) -> bool {
         self.site.route.led().is_some()
+    }
+}
+
+impl Enforcer {
+    /// Ends the window early, and sends all events. For a node that is stopping.
+    pub(crate) fn drain_events(&self) -> BoxFuture<'_, ()> {
+        // No rules have this version.
+        self.reporter.advance(self.clock.now().secs, u64::MAX);
+        Box::pin(self.reporter.flush())
+    }
+
+    pub(crate) fn log_unsent_events(&self) {
+        let unsent = self.reporter.queue.lock().clone();
+        for event in unsent {
+            tracing::warn!(?event, "an audit event may be lost: the system group did not confirm it before the stop");
+        }
     }
 }
 

@@ -101,6 +101,7 @@ pub(super) async fn run(
         tasks.spawn_until_stopped(renew::serve_stock_clients(components.site.clone(), key_store.clone()));
     }
     let http_addr = http_port.map(|port| components.serve_http(port, &mut tasks));
+    let enforcer = leader_services.enforcer.clone();
     components.spawn_metadata_tasks(leader_services, grpc_port.addr, &mut tasks);
     tasks.spawn(recovery::run(components.site.clone(), tasks.stop_signal()));
 
@@ -110,6 +111,7 @@ pub(super) async fn run(
         http_addr,
         map: saved.map,
         node_state: components.node_state.clone(),
+        enforcer,
         stop,
         server: server.task,
         ended: server.ended,

@@ -105,3 +105,18 @@ fn readers_are_found_through_references_renames_and_clones() {
     admin.run("weft snapshot rollback v@s --discard-releases");
     assert_eq!(readers("/v/risk/old/d"), "ada bob cy");
 }
+
+#[test]
+fn a_node_sends_its_records_before_it_stops() {
+    let mut cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        "weft volume create v; weft policy create risk --read p --write p; weft policy attach risk /v
+        echo 1 >f; weft put f /v/f; weft rm /v/f",
+    );
+
+    cluster.nodes[0].stop();
+    cluster.nodes[0].start();
+    cluster.wait_healthy();
+    assert_eq!(users(&admin, "delete", "/v/f"), ["admin"]);
+}
