@@ -33,6 +33,16 @@ pub struct Governance {
     pub users: Vec<Principal>,
 }
 
+/// The read-only copies of a cluster. Each serves reads, and keeps their audit events to itself.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Standbys {
+    /// For governors: the sites that may be its standbys, and those that it has fenced.
+    pub sites: Vec<String>,
+    /// The number of such events that this cluster keeps.
+    pub deferred: u64,
+}
+
 impl Client {
     /// Makes a change. It is in force on the running nodes when this returns, and in clients' caches within seconds.
     ///
@@ -100,6 +110,24 @@ impl Client {
             Ok(_) => Err(unexpected()),
             Err(error) if is_too_new(&error) => Ok(None),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Nodes before feature level 12 report none.
+    pub async fn read_only_copies(&self) -> Result<Standbys> {
+        match self.ask(GovernAsk::Standbys).await {
+            Ok(GovernAnswer::Standbys { sites, deferred }) => Ok(Standbys { sites, deferred }),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(Standbys::default()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// As [`Client::audit_page`], for the events that [`Standbys::deferred`] counts.
+    pub async fn deferred_audit_page(&self, before: u64) -> Result<(Vec<Event>, u64)> {
+        match self.ask(GovernAsk::AuditDeferred { before }).await? {
+            GovernAnswer::Events { events, before } => Ok((events, before)),
+            _ => Err(unexpected()),
         }
     }
 

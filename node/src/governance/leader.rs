@@ -170,6 +170,8 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
             }
             Ok(GovernAnswer::Entries(page))
         }
+        GovernAsk::Standbys => audit::standby::summary(view, caller.as_ref()),
+        GovernAsk::AuditDeferred { before } => audit::standby::page(view, caller.as_ref(), before),
         GovernAsk::AuditArchive => {
             group.level()?.require(FeatureLevel::REFERENCES)?;
             audit::AuditArchive::read(view).map(GovernAnswer::AuditArchive)

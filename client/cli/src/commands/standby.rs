@@ -17,7 +17,8 @@ use crate::{human, output};
 /// What an operator has to do and know once a cluster goes on from a copy.
 pub(super) const AFTERWARDS: &str = "\
 access keys work as before; each user needs a new credential: weft user renew NAME --out FILE, or weft login
-users, keys and rights that were revoked after that time are valid again, and mirrors are paused";
+users, keys and rights that were revoked after that time are valid again, and mirrors are paused
+repeat the erasures that came after that time: those versions are readable again";
 
 /// How long a new standby is watched for a refusal by its source.
 const FIRST_CONTACT: Duration = Duration::from_secs(3);

@@ -50,7 +50,7 @@ pub struct ErasePlan {
 pub struct Holder {
     /// What it is.
     pub kind: HolderKind,
-    /// `VOLUME@SNAPSHOT`, `VOLUME`, `SITE:VOLUME`, `PATH@VERSION` or a path.
+    /// `VOLUME@SNAPSHOT`, `VOLUME`, `SITE`, `SITE:VOLUME`, `PATH@VERSION` or a path.
     pub name: String,
 }
 
@@ -71,6 +71,8 @@ pub enum HolderKind {
     Version,
     /// What the version was made from.
     Input,
+    /// A site that may have a read-only copy of the cluster.
+    Standby,
 }
 
 /// Who erased a version, and when.
@@ -100,6 +102,7 @@ impl HolderKind {
             HolderKind::Mirror => "mirror",
             HolderKind::Version => "version",
             HolderKind::Input => "input",
+            HolderKind::Standby => "standby",
         }
     }
 }
@@ -390,6 +393,12 @@ impl Target {
             // It reads the manifests of other releases.
             Err(error) if self.skips_unreadable => plan.warnings.push(format!("the lists are partial: {error}")),
             listed => listed?,
+        }
+
+        for name in Box::pin(self.ledger.fs.client().read_only_copies()).await?.sites {
+            let remedy = "`weft site standby --from SITE --wait` there makes sure of that";
+            plan.warnings.push(format!("site {name} may serve the version until it has caught up: {remedy}"));
+            plan.holders.push(Holder { kind: HolderKind::Standby, name });
         }
 
         let Some(found) = &tree.found else {

@@ -110,6 +110,8 @@ code_enum!(GovernAsk {
     90 => StrictPolicies,
     161 => LiftRequests,
     100 => AuditArchive,
+    195 => Standbys,
+    196 => AuditDeferred { before },
 });
 code_enum!(VolumeAsk {
     1 => Inspect(inos),
@@ -204,6 +206,7 @@ code_enum!(GovernAnswer {
     112 => VersionOfFile(version),
     110 => MovedAliases(all),
     100 => AuditArchive(archive),
+    195 => Standbys { sites, deferred },
 });
 code_struct!(Governing { attached, inherited, strict, is_erased });
 code_struct!(Inherited { policy, input, is_lifted });

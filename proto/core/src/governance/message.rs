@@ -66,6 +66,10 @@ pub enum GovernAsk {
     LiftRequests,
     /// `AuditArchive`. Needs feature level 12.
     AuditArchive,
+    /// `Standbys`; see [`super::audit::standby::summary`]. Nodes before feature level 12 lack it.
+    Standbys,
+    /// `Events`; see [`super::audit::standby::page`]. Nodes before feature level 12 lack it.
+    AuditDeferred { before: u64 },
 }
 
 /// A request to the leader of a volume's group.
@@ -274,6 +278,8 @@ pub enum GovernAnswer {
     Inodes { list: Vec<Ino>, next: Bytes },
     /// Its settings and its state.
     AuditArchive(AuditArchive),
+    /// The sites that may have a read-only copy of the cluster, and the number of its own deferred audit events.
+    Standbys { sites: Vec<String>, deferred: u64 },
 }
 
 /// The policies of an inode, and where each comes from.

@@ -180,6 +180,11 @@ pub fn is_fenced(view: &dyn View) -> Result<bool, ViewError> {
     Ok(Intake::read(view)?.is_some_and(|intake| matches!(intake.stage, Stage::Fencing | Stage::Fenced)))
 }
 
+/// The positions of the audit events that wait for the group to become writable.
+pub(crate) fn deferred_events(view: &dyn View) -> Result<std::ops::Range<u64>, ViewError> {
+    Ok(Intake::read(view)?.map_or(0..0, |intake| intake.deferred.0..intake.deferred.1))
+}
+
 /// Whether `changes` may change the group's [`mode`].
 pub fn changes_mode(changes: &crate::view::Changes) -> bool {
     changes.contains_key(&keys::intake())

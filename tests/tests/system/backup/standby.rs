@@ -65,6 +65,24 @@ fn fail_back(away: Cluster, there: &Shell) {
 }
 
 #[test]
+fn audits_and_erasures_account_for_a_standby() {
+    let home = Cluster::start_secure(1);
+    let away = home.start_beside();
+    let here = home.shell();
+    let there = away.shell();
+    here.run("weft volume create v; echo 1 >f; weft dataset publish f /v/d; weft user add bob --uids '*' --out bob");
+    follow(&away, &home, "home");
+
+    there.run("weft user renew bob --out renewed; weft --credential renewed cat /v/d/1/f");
+    wait_for("the read", || there.run("weft audit --path /v/d --user bob").contains("/v/d/1/f"));
+    assert!(here.run("weft audit --path /v/d 2>&1").contains("reads at a standby"));
+    assert!(here.run("weft dataset erase /v/d@1 --dry-run").contains("standby standby"));
+
+    drop(home);
+    assert!(there.run("weft site failover home 2>&1").contains("repeat the erasures"));
+}
+
+#[test]
 fn a_mirror_carries_snapshots_on_request() {
     let home = Cluster::start_secure(1);
     let away = home.start_beside();

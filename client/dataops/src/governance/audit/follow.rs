@@ -6,9 +6,9 @@ use std::str::FromStr;
 
 use serde::{Serialize, Serializer};
 use weft_client::fs::Fs;
-use weft_client::governance::Event;
+use weft_client::governance::{Event, Standbys};
 
-use super::{Filter, Origin, Record, Selector, Traced, trace};
+use super::{Filter, Origin, Record, Selector, Traced, trace, warnings};
 use crate::error::{Error, Result};
 
 /// A place in the trail. It stays valid across restarts and restores of the cluster. The default is the beginning.
@@ -41,6 +41,8 @@ pub struct Follower {
     rings: [Ring; 2],
     /// Taken from `rings`, and not selected yet. They stay here if a volume's path cannot be looked up.
     taken: Vec<(Cursor, Event)>,
+    /// `None` until the first records are fetched.
+    standbys: Option<Standbys>,
 }
 
 /// The events of one ring that have been fetched and not returned.
@@ -56,11 +58,15 @@ impl Follower {
     /// The filter's path is malformed.
     pub fn new(fs: Fs, filter: &Filter, cursor: Cursor) -> Result<Follower> {
         let rings = cursor.next.map(|next_page| Ring { events: VecDeque::new(), next_page });
-        Ok(Follower { fs, selector: Selector::new(filter)?, cursor, rings, taken: Vec::new() })
+        Ok(Follower { fs, selector: Selector::new(filter)?, cursor, rings, taken: Vec::new(), standbys: None })
     }
 
     /// The next records; none once it has reached the end of the trail. It may then be called again.
     pub async fn next_records(&mut self) -> Result<Vec<Followed>> {
+        if self.standbys.is_none() {
+            self.standbys = Some(Box::pin(self.fs.client().read_only_copies()).await?);
+        }
+
         // A volume may have been rolled back since the last call.
         self.selector.forget_volumes();
         self.selector.since_ms(&self.fs).await?;
@@ -87,7 +93,15 @@ impl Follower {
 
     /// As [`super::Findings::warnings`], for the records so far.
     pub fn warnings(&self) -> Vec<&'static str> {
-        self.selector.doubts.warnings()
+        let mut all = self.selector.doubts.warnings();
+        let Some(standbys) = &self.standbys else { return all };
+        if !standbys.sites.is_empty() {
+            all.push(warnings::STANDBYS);
+        }
+        if standbys.deferred > 0 {
+            all.push(warnings::DEFERRED);
+        }
+        all
     }
 
     /// Afterwards a ring is empty only if it has no more events for this user.

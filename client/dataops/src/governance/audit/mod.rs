@@ -14,6 +14,7 @@ use serde::Serialize;
 use weft_client::VolumeId;
 use weft_client::fs::Fs;
 use weft_client::governance::{Event, action};
+use weft_core::governance::audit::RING_EVENTS;
 
 pub use self::follow::{Cursor, Followed, Follower};
 use self::matcher::{Doubts, Matcher};
@@ -134,8 +135,23 @@ pub async fn search(fs: &Fs, filter: &Filter) -> Result<Findings> {
     let changes = if filter.denied { Vec::new() } else { selector.newest(fs, true, limit).await? };
 
     let mut found = merge::merge(accesses, changes);
+
+    let standbys = Box::pin(fs.client().read_only_copies()).await?;
+    if standbys.deferred > 0 {
+        let deferred = Box::pin(selector.deferred(fs, limit)).await?;
+        found = merge::merge(found.into_iter().rev().map(|event| (0, event)).collect(), deferred);
+    }
+
+    let mut warnings = selector.doubts.warnings();
+    if !standbys.sites.is_empty() {
+        warnings.push(warnings::STANDBYS);
+    }
+    if standbys.deferred >= RING_EVENTS {
+        warnings.push(warnings::DEFERRED_FULL);
+    }
+
     let records = found.split_off(found.len().saturating_sub(limit)).into_iter().map(trace).collect();
-    Ok(Findings { records, warnings: selector.doubts.warnings() })
+    Ok(Findings { records, warnings })
 }
 
 fn trace(mut event: Event) -> Traced {
@@ -196,6 +212,19 @@ impl Selector {
         let mut before = u64::MAX;
         while before > 0 && found.len() < limit {
             let (events, earlier) = fs.client().ranked_audit_page(changes, before, since_ms).await?;
+            found.extend(self.select(fs, events).await?.into_iter().rev());
+            before = earlier;
+        }
+        Ok(found)
+    }
+
+    /// As [`Selector::newest`], for the events of a read-only cluster itself. Their ranks are unknown.
+    async fn deferred(&mut self, fs: &Fs, limit: usize) -> Result<Vec<(u64, Event)>> {
+        let mut found = Vec::new();
+        let mut before = u64::MAX;
+        while before > 0 && found.len() < limit {
+            let (events, earlier) = fs.client().deferred_audit_page(before).await?;
+            let events: Vec<(u64, Event)> = events.into_iter().map(|event| (0, event)).collect();
             found.extend(self.select(fs, events).await?.into_iter().rev());
             before = earlier;
         }

@@ -1,4 +1,4 @@
-//! The reasons why a search by path may miss readers.
+//! The reasons why a search may miss readers.
 
 pub(super) const UNNAMED: &str = "this path may have further readers, since the trail does not name every file: \
     for a file, search the directories that it has been in, and for a part of a release, its version";
@@ -16,3 +16,9 @@ pub(super) const NOT_GOVERNOR: &str =
     "only a governor's search finds the earlier reads of data that was moved into this directory";
 pub(super) const COUNTED: &str = "some reads elsewhere in this volume are only counted: if single files were moved \
     into this directory, search their former directories too";
+pub(super) const STANDBYS: &str =
+    "reads at a standby or a fenced site are recorded only there: search each of those too";
+pub(super) const DEFERRED: &str =
+    "this read-only cluster's own records have no cursors yet: search without --follow and --cursor to get them";
+pub(super) const DEFERRED_FULL: &str =
+    "this read-only cluster has no room for more records of its own, and drops the oldest";

@@ -7,6 +7,7 @@ mod eviction;
 mod origin;
 mod owners;
 mod read;
+pub mod standby;
 #[cfg(test)]
 mod tests;
 

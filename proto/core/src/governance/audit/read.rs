@@ -13,7 +13,7 @@ use crate::namespace::records;
 use crate::view::{View, ViewError};
 
 /// The events that one page examines.
-const PAGE_EVENTS: u64 = 2048;
+pub(super) const PAGE_EVENTS: u64 = 2048;
 
 /// The events of a ring before the position `before` that are as new as `since_ms`, oldest first, and the position of
 /// the page before them; 0 if there is none. Users see their own events, and governors those of their tenant.
@@ -117,7 +117,7 @@ fn last_before(view: &dyn View, changes: bool, mut end: u64) -> Result<Option<u6
 }
 
 /// The events that the caller may see, each in the volume that now has the name under which it happened.
-fn shown(
+pub(super) fn shown(
     view: &dyn View,
     caller: Option<&Principal>,
     mut events: Vec<(u64, Event)>,
