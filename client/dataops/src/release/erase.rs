@@ -67,7 +67,7 @@ pub enum HolderKind {
     Clone,
     /// A mirror of a volume that has it.
     Mirror,
-    /// Another version of the path with one of the same files.
+    /// Another version of the path, or a release made from the version, with one of the same files.
     Version,
     /// What the version was made from.
     Input,
@@ -406,6 +406,7 @@ impl Target {
             plan.leave(format!("its copies in snapshots, clones and runs stay readable: {remedy}"));
             return Ok(plan);
         };
+        Box::pin(self.ledger.list_run_duplicates(&found.trace, manifest, &mut plan)).await;
         if found.trace.tree.is_none() {
             let why = "it was removed below feature level 12 or at another site";
             plan.leave(format!("{why}: any copies in its run, in mirrors and in backups stay readable"));
@@ -443,9 +444,10 @@ impl Ledger {
     }
 
     async fn plan_erase(&self, tree: &Tree, manifest: Option<&Manifest>, plan: &mut ErasePlan) -> Result<()> {
+        let mut descendants = Vec::new();
         if !tree.is_deleted() {
             plan.aliases = permitted(self.names().await)?.unwrap_or_default().aliases_of(tree.version);
-            self.find_descendants(tree, manifest, plan).await?;
+            descendants = self.find_descendants(tree, manifest, plan).await?;
         }
 
         let relatives = self.volume.relatives().await.at(&self.path)?;
@@ -464,7 +466,9 @@ impl Ledger {
         }
 
         match manifest {
-            Some(manifest) => plan.holders.extend(self.holders_by_content(manifest, &mut plan.warnings).await?),
+            Some(manifest) => {
+                plan.holders.extend(self.holders_by_content(manifest, descendants, &mut plan.warnings).await?)
+            }
             None => {
                 let unknown = "its aliases, its inputs and other versions with its files are not listed";
                 plan.warnings.push(format!("the version is damaged or gone, or you may not read it: {unknown}"));
@@ -474,7 +478,12 @@ impl Ledger {
     }
 
     /// Breadth first.
-    async fn find_descendants(&self, tree: &Tree, manifest: Option<&Manifest>, plan: &mut ErasePlan) -> Result<()> {
+    async fn find_descendants(
+        &self,
+        tree: &Tree,
+        manifest: Option<&Manifest>,
+        plan: &mut ErasePlan,
+    ) -> Result<Vec<Dependent>> {
         let born = tree.born();
         let digest = manifest.map(|manifest| manifest.info.digest.clone());
         let wanted = Wanted { ledger: self, version: tree.version, dir: tree.ino, born, digest };
@@ -498,7 +507,7 @@ impl Ledger {
         }
 
         plan.affected = found.iter().map(Dependent::to_string).collect();
-        Ok(())
+        Ok(found)
     }
 
     async fn holders_in(&self, volume: &Volume, tree: &Tree) -> Result<Vec<Holder>> {
@@ -545,7 +554,12 @@ impl Ledger {
         Ok(holders)
     }
 
-    async fn holders_by_content(&self, erased: &Manifest, warnings: &mut Vec<String>) -> Result<Vec<Holder>> {
+    async fn holders_by_content(
+        &self,
+        erased: &Manifest,
+        descendants: Vec<Dependent>,
+        warnings: &mut Vec<String>,
+    ) -> Result<Vec<Holder>> {
         let sums = |manifest: &Manifest| -> BTreeSet<String> {
             let of_file = |content: &Content| match content {
                 Content::File { size: 1.., sha256, .. } => Some(sha256.clone()),
@@ -564,6 +578,19 @@ impl Ledger {
             };
             if other.is_some_and(|other| !sums(&other).is_disjoint(&own)) {
                 holders.push(Holder { kind: HolderKind::Version, name: format!("{}@{version}", self.path) });
+            }
+        }
+
+        // MLflow promotes a version by copying it to another model.
+        for Dependent { path, version, state } in descendants {
+            if state != State::Published || path == self.path {
+                continue;
+            }
+            let name = format!("{path}@{version}");
+            match Manifest::read(&self.fs, &join(&path, version)).await {
+                Ok(other) if sums(&other).is_disjoint(&own) => {}
+                Ok(_) => holders.push(Holder { kind: HolderKind::Version, name }),
+                Err(error) => warnings.push(format!("{name} may have the same files: {error}")),
             }
         }
 

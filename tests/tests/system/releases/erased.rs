@@ -138,3 +138,19 @@ fn an_open_file_escapes_neither_an_erasure_nor_the_trail() {
     shell.run("weft dataset erase /v/d@1 --reason asked");
     wait_for("the cached pages to go", || !is_readable(&cached));
 }
+
+#[test]
+fn an_erasure_lists_a_promoted_copy_and_a_checkpoint() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    let run = "/v/7/runs/00000007ffffffffffffffffffffffff/artifacts";
+    shell.run(&format!(
+        "weft volume create v; weft mkdir -p {run}/model; seq 99 >f; weft put f {run}/model/f; weft put f {run}/last
+        weft model publish weft:{run}/model /v/m; weft model publish f /v/prod --input /v/m@1"
+    ));
+
+    let plan = shell.json("weft model erase /v/m@1 --reason asked --json");
+    let holders = plan["holders"].to_string();
+    assert!(holders.contains("/v/prod@1") && holders.contains("artifacts/last"), "{holders}");
+    assert_eq!(plan["complete"], false);
+}
