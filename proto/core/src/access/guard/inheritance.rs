@@ -64,6 +64,16 @@ impl<'a> Judge<'a> {
             return Err(Refusal::Invalid { why }.into());
         }
 
+        // A lift wins every merge, so the new input's data would be open.
+        let mut own = place.restrictions.iter().filter(|(ino, _)| *ino == dir).flat_map(|(_, each)| &each.inherited);
+        if let Some(lifted) = own.find(|old| old.is_lifted && inherited.iter().any(|new| new.policy == old.policy)) {
+            let why = format!(
+                "policy {} has been lifted here, so further data under it would be open: use a new run or topic",
+                lifted.policy
+            );
+            return Err(Refusal::Invalid { why }.into());
+        }
+
         let birth = Birth { ino: dir, time: inode.btime };
         if governs(self.subject.user, self.subject.tenant) {
             return Ok(birth);
