@@ -49,9 +49,10 @@ async fn rename(fs: &Fs, from: &ClusterPath, target: &mut Target, mode: RenameMo
     let Err(error) = fs.rename_with(from, &to, mode).await else { return Ok(to) };
     let doing = format!("move {from} to {to}");
     match error.cause.refusal() {
-        Some(Refusal::CrossVolume) => Err(Failure::new(format!("{doing}: they are in different volumes")).hint(
-            "only a copy can cross volumes: `weft cp -rp`, or `mv` on a mount, which also keeps owners and ACLs",
-        )),
+        Some(Refusal::CrossVolume) => Err(Failure::new(format!(
+            "{doing}: they are in different volumes, or under different policies"
+        ))
+        .hint("only a copy can cross those: `weft cp -rp`, or `mv` on a mount, which also keeps owners and ACLs")),
         _ => Err(error.cause).doing(doing),
     }
 }
