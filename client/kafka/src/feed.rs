@@ -2,15 +2,19 @@
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use serde_json::{Value, json};
 use weft_client::fs::Fs;
 use weft_client::inheritance::Inherited;
-use weft_client::{Connector, Cred};
+use weft_client::{Connector, Cred, Expect, Refusal};
 
 use crate::api::RIGHTS_TTL;
 use crate::dir::Dir;
 use crate::error::{Error, Result};
 use crate::topic::{Config, Topics};
 use crate::{Code, Producer};
+
+/// Names the versions whose answers a topic has. The search for derived data reads it.
+const SERVED: &str = "weft-served.json";
 
 /// Appends to the first partition of the topic that has a name now, and creates that topic if it is missing.
 ///
@@ -24,6 +28,9 @@ pub struct Feed {
     policies: Vec<Inherited>,
     /// Whether the topic of `open` has them.
     has_inherited: bool,
+    origins: Vec<Value>,
+    /// Whether the topic of `open` names them.
+    has_recorded: bool,
 }
 
 impl Feed {
@@ -37,6 +44,8 @@ impl Feed {
             open: None,
             policies: Vec::new(),
             has_inherited: false,
+            origins: Vec::new(),
+            has_recorded: false,
         };
         feed.open = match feed.connect().await {
             // The topic is created once there is room.
@@ -74,6 +83,14 @@ impl Feed {
         })
     }
 
+    /// Sets the resolved origins of the records. Nothing more is sent to a topic before it names them.
+    pub fn set_origins(&mut self, origins: &[Value]) {
+        if self.origins != origins {
+            self.origins = origins.to_vec();
+            self.has_recorded = false;
+        }
+    }
+
     /// The producer for the topic that has the name now, once that has the policies.
     async fn prepare(&mut self) -> Result<&mut Producer> {
         if let Some((_, producer)) = &self.open
@@ -83,15 +100,21 @@ impl Feed {
         }
 
         self.has_inherited &= self.open.is_some();
+        self.has_recorded &= self.open.is_some();
         let open = match self.open.take() {
             Some(open) => open,
             None => self.connect().await?,
         };
 
         let (_, producer) = self.open.insert(open);
-        if !self.has_inherited && !self.policies.is_empty() {
-            restrict(&producer.topic().dir, self.policies.clone()).await?;
+        // Each time, since a policy may have been lifted or detached.
+        if !self.policies.is_empty() {
+            Box::pin(restrict(&producer.topic().dir, &self.policies, !self.has_inherited)).await?;
             self.has_inherited = true;
+        }
+        if !self.has_recorded && !self.origins.is_empty() {
+            Box::pin(record(&producer.topic().dir, &self.origins)).await?;
+            self.has_recorded = true;
         }
         Ok(producer)
     }
@@ -137,13 +160,53 @@ impl Feed {
     }
 }
 
-async fn restrict(dir: &Dir, mut policies: Vec<Inherited>) -> Result<()> {
+/// Fails unless all the policies govern the topic afterwards. An attached one can be detached, so the first call lets
+/// the topic inherit that too, where it can.
+async fn restrict(dir: &Dir, policies: &[Inherited], is_first: bool) -> Result<()> {
     let present = dir.volume.governing(&dir.cred, &[dir.ino()]).await?.pop().flatten().unwrap_or_default();
-    policies.retain(|each| !present.strict.contains(&each.policy));
-    if !policies.is_empty() {
-        dir.volume.inherit(&dir.cred, dir.ino(), policies).await?;
+    let (mut attached, missing): (Vec<_>, Vec<_>) =
+        policies.iter().cloned().partition(|each| present.strict.contains(&each.policy));
+    if !missing.is_empty() {
+        dir.volume.inherit(&dir.cred, dir.ino(), missing).await?;
         // Gateways trust the rights of a connected consumer for this long.
         tokio::time::sleep(RIGHTS_TTL).await;
     }
-    Ok(())
+
+    attached.retain(|each| present.inherited.iter().all(|known| known.policy != each.policy));
+    if !is_first || attached.is_empty() {
+        return Ok(());
+    }
+    match dir.volume.inherit(&dir.cred, dir.ino(), attached).await {
+        Err(error) if matches!(error.refusal(), Some(Refusal::Denied | Refusal::Invalid { .. })) => {
+            tracing::warn!(%error, "the log topic is closed only while its policy stays attached");
+            Ok(())
+        }
+        inherited => Ok(inherited?),
+    }
+}
+
+/// Adds to the origins in [`SERVED`], which several endpoints may share.
+async fn record(dir: &Dir, origins: &[Value]) -> Result<()> {
+    let invalid = |why: String| Error::new(Code::InvalidConfig, format!("the topic's {SERVED} is invalid: {why}"));
+    loop {
+        let mut expect = Expect::Absent;
+        let mut document = json!({ "format": 1, "is_log": true, "resolved": { "origins": [] } });
+        if let Some((revision, stored)) = dir.read(SERVED).await? {
+            expect = Expect::Entry(revision);
+            document = serde_json::from_slice(&stored).map_err(|error| invalid(error.to_string()))?;
+        }
+
+        let known = document.pointer_mut("/resolved/origins").and_then(Value::as_array_mut);
+        let known = known.ok_or_else(|| invalid("it has no origins".into()))?;
+        let new: Vec<Value> = origins.iter().filter(|origin| !known.contains(origin)).cloned().collect();
+        if new.is_empty() {
+            return Ok(());
+        }
+        known.extend(new);
+
+        match dir.write_json(SERVED, expect, &document).await {
+            Err(error) if matches!(error.refusal(), Some(Refusal::Changed | Refusal::Exists { .. })) => {}
+            written => return written.map(drop),
+        }
+    }
 }

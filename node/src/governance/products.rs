@@ -39,6 +39,7 @@ const KEYS: &[&str] = &[
     "model_inputs",
     "model_outputs",
     "run_id",
+    "is_log",
 ];
 
 impl Request<'_> {

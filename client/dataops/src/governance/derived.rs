@@ -12,7 +12,7 @@ use serde::Deserialize;
 use weft_client::fs::Fs;
 use weft_client::inheritance::Governing;
 use weft_client::strict::Product;
-use weft_client::{VolumeId, site};
+use weft_client::{Ino, VolumeId, site};
 use weft_core::governance::hints::Birth;
 
 use self::recorded::{Place, prefer};
@@ -39,6 +39,8 @@ struct Document {
     model_inputs: Vec<String>,
     model_outputs: Vec<(String, i64)>,
     run_id: String,
+    /// An endpoint's log topic, whose name is no id.
+    is_log: bool,
     /// Of the contents of a version's files, unless it has too many.
     fingerprints: Option<BTreeSet<u64>>,
 }
@@ -188,10 +190,11 @@ impl Graph<'_> {
         let document = parsed.unwrap_or_default();
 
         let mut keys = vec![Key::Birth(product.dir), Key::Path(path.clone())];
-        keys.push(match document.digest.as_str() {
-            "" => Key::Id(split(&path).1.into()),
-            digest => Key::Digest(digest.into()),
-        });
+        match document.digest.as_str() {
+            "" if document.is_log => {}
+            "" => keys.push(Key::Id(split(&path).1.into())),
+            digest => keys.push(Key::Digest(digest.into())),
+        }
         keys.extend(document.model_outputs.iter().map(|(id, _)| Key::MakerOf(id.clone())));
 
         let node = Node { volume: volume.clone(), path, product, document };
@@ -402,6 +405,13 @@ impl Graph<'_> {
             let node = &self.nodes[at];
             queue.extend(users[at].iter().map(|user| (*user, node.name())));
             queue.extend(node.take_users_above(&mut trees));
+            if node.product.dir.ino == Ino::ROOT {
+                if !is_governed[at] {
+                    let name = node.name();
+                    found.problems.push(format!("{name} is a volume with data of {input}: attach the policy to it"));
+                }
+                continue;
+            }
             let volume = node.volume.clone();
             found.covered.push(Covered { path: node.name(), input, volume, dir: node.product.dir });
         }

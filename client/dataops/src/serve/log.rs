@@ -16,6 +16,7 @@ use weft_client::inheritance::Inherited;
 
 use super::body::{Budget, Share};
 use super::metrics::Metrics;
+use super::policies::Policies;
 
 /// How much of each body is recorded.
 const MAX_BODY_BYTES: usize = 256 << 10;
@@ -38,6 +39,10 @@ pub trait LogSink: Send {
     fn inherit<'a>(&'a mut self, _policies: &'a [Inherited]) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async { Err("this kind of log has no policies".into()) })
     }
+
+    /// Names the versions that have been served. A log in the cluster stores these opaque values before further
+    /// records, so that a policy that becomes strict later finds it.
+    fn set_origins(&mut self, _origins: &[Value]) {}
 
     /// Called at the end.
     fn close(&mut self) -> BoxFuture<'_, ()>;
@@ -92,13 +97,14 @@ impl Log {
         sink: Box<dyn LogSink>,
         model: &str,
         metrics: &Metrics,
-        policies: watch::Receiver<Vec<Inherited>>,
+        policies: &Policies,
     ) -> (Arc<Log>, BoxFuture<'static, ()>) {
         let (queue, records) = mpsc::unbounded_channel();
         let dropped = metrics.log_dropped.clone();
         let writer = Writer {
             sink,
-            policies,
+            policies: policies.inherited.subscribe(),
+            origins: policies.origins.subscribe(),
             model: model.into(),
             logged: metrics.log_records.clone(),
             dropped: dropped.clone(),
@@ -172,6 +178,7 @@ impl Drop for Record {
 struct Writer {
     sink: Box<dyn LogSink>,
     policies: watch::Receiver<Vec<Inherited>>,
+    origins: watch::Receiver<Vec<Value>>,
     model: String,
     logged: Counter,
     dropped: Counter,
@@ -222,6 +229,7 @@ impl Writer {
     }
 
     async fn send(&mut self, batch: &[Bytes]) -> Result<(), String> {
+        self.sink.set_origins(&self.origins.borrow());
         self.inherit().await?;
         self.sink.send(batch).await
     }
@@ -288,7 +296,7 @@ mod tests {
     #[test]
     fn a_sink_that_is_stuck_costs_records_and_no_memory() {
         let metrics = Metrics::new();
-        let (log, _writer) = Log::new(Box::new(Unused), "/m", &metrics, watch::channel(Vec::new()).1);
+        let (log, _writer) = Log::new(Box::new(Unused), "/m", &metrics, &Policies::new(false));
         let body = Bytes::from(vec![0; 2 * MAX_BODY_BYTES]);
         for _ in 0..100 {
             record(&log, body.clone());
@@ -298,7 +306,7 @@ mod tests {
 
     #[test]
     fn a_record_says_how_its_bodies_are_kept() {
-        let (log, _writer) = Log::new(Box::new(Unused), "/m", &Metrics::new(), watch::channel(Vec::new()).1);
+        let (log, _writer) = Log::new(Box::new(Unused), "/m", &Metrics::new(), &Policies::new(false));
         let mut record = record(&log, Bytes::from_static(b"\xff"));
         record.add(b"half", false);
 

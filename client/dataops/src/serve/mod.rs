@@ -187,7 +187,7 @@ pub async fn serve_with(
             sink.inherit(&inherited).await.map_err(refused)?;
         }
 
-        let (log, writer) = Log::new(sink, &ledger.path, &proxy.metrics, proxy.policies.inherited.subscribe());
+        let (log, writer) = Log::new(sink, &ledger.path, &proxy.metrics, &proxy.policies);
         proxy.log = Some(log);
         logging.spawn(writer);
     }

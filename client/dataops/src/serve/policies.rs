@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use weft_client::fs::Fs;
 use weft_client::inheritance::{Governing, Inherited};
@@ -10,14 +11,18 @@ use weft_core::governance::hints::Birth;
 
 use super::supervisor::Id;
 use crate::error::{At, Error, Result};
-use crate::governance::inheritance::governing;
+use crate::governance::inheritance::{InputPolicies, governing};
+use crate::governance::inputs::Origins;
+use crate::governance::origins::nearest;
 use crate::path::join;
-use crate::release::Erasure;
+use crate::release::{Details, Erasure, Input, Ledger};
 
 /// What the policies of all versions so far mean for the endpoint.
 pub(super) struct Policies {
     /// What the log inherits. It only grows, as the log keeps its records.
     pub(super) inherited: watch::Sender<Vec<Inherited>>,
+    /// The resolved origins that the log records, one for each version.
+    pub(super) origins: watch::Sender<Vec<Value>>,
     /// Whether callers may send access keys that a version does not need.
     pub(super) expects_keys: AtomicBool,
     is_warning_due: AtomicBool,
@@ -26,13 +31,25 @@ pub(super) struct Policies {
 impl Policies {
     /// `is_open` says whether a strict policy would change anything.
     pub(super) fn new(is_open: bool) -> Policies {
-        Policies { inherited: watch::Sender::default(), expects_keys: false.into(), is_warning_due: is_open.into() }
+        Policies {
+            inherited: watch::Sender::default(),
+            origins: watch::Sender::default(),
+            expects_keys: false.into(),
+            is_warning_due: is_open.into(),
+        }
     }
 
     pub(super) fn note(&self, version: &VersionWatch<'_>) {
         let Governing { attached, inherited, strict, .. } = &version.governing;
         let name = version.name();
         self.expects_keys.fetch_or(!strict.is_empty() || !inherited.is_empty(), Ordering::Relaxed);
+
+        if let Some(origin) = &version.origin {
+            let is_new = !self.origins.borrow().contains(origin);
+            if is_new {
+                self.origins.send_modify(|all| all.push(origin.clone()));
+            }
+        }
 
         for policy in strict {
             if !self.inherited.borrow().iter().any(|known| known.policy == *policy) {
@@ -68,16 +85,43 @@ pub(super) struct VersionWatch<'a> {
     place: Option<(Volume, Ino)>,
     ledger: Option<Ino>,
     is_at_path: bool,
+    /// Its identity, as an origin of the log.
+    origin: Option<Value>,
+    /// The paths of its inputs and its source.
+    inputs: Vec<String>,
     pub(super) governing: Governing,
 }
 
 impl<'a> VersionWatch<'a> {
     pub(super) fn new(fs: &'a Fs, path: &'a str, id: Id) -> VersionWatch<'a> {
-        VersionWatch { fs, path, id, place: None, ledger: None, is_at_path: false, governing: Governing::default() }
+        VersionWatch {
+            fs,
+            path,
+            id,
+            place: None,
+            ledger: None,
+            is_at_path: false,
+            origin: None,
+            inputs: Vec::new(),
+            governing: Governing::default(),
+        }
     }
 
     pub(super) fn name(&self) -> String {
         format!("{}@{}", self.path, self.id.number)
+    }
+
+    /// Call it before the version answers.
+    pub(super) async fn load_lineage(&mut self) -> Result<()> {
+        let dir = join(self.path, self.id.number);
+        let mut own = Origins::default();
+        own.add_path(self.fs, &dir, &dir).await?;
+        let Some(resolved) = own.resolved(self.fs).await? else { return Ok(()) };
+        self.origin = resolved.origins.first().map(|origin| json!(origin));
+
+        let ledger = Ledger::open(self.fs, self.path).await?;
+        self.inputs = input_paths(&ledger.details(self.id.number, Vec::new()).await?);
+        Ok(())
     }
 
     /// Fails unless its policies are known afterwards.
@@ -96,7 +140,12 @@ impl<'a> VersionWatch<'a> {
             Ok(Some(now)) => self.governing = now,
             Err(error) if self.is_at_path => return Err(error),
             _ if self.place.is_none() => return Err(gone()),
-            _ => self.add_policies_of_path().await,
+            _ => {
+                self.add_policies_of_path().await;
+                if let Err(error) = Box::pin(self.add_policies_of_next_input()).await {
+                    tracing::debug!(%error, "an input's policies are unknown until its next turn");
+                }
+            }
         }
         self.place = Some((volume, ino));
         Ok(())
@@ -111,6 +160,25 @@ impl<'a> VersionWatch<'a> {
             list.sort();
             list.dedup();
         }
+    }
+
+    /// A version that is gone has no directory that could inherit. One input at a time keeps each round short.
+    async fn add_policies_of_next_input(&mut self) -> Result<()> {
+        let Some(input) = self.inputs.first().cloned() else { return Ok(()) };
+        self.inputs.rotate_left(1);
+
+        let found = nearest(self.fs, &input).await?.governing;
+        let mut policies = InputPolicies::default();
+        policies.add(self.fs, &found, &input).await?;
+
+        let known = &mut self.governing;
+        for Inherited { policy, .. } in policies.inherited() {
+            let is_lifted = known.inherited.iter().any(|each| each.policy == policy && each.is_lifted);
+            if !is_lifted && !known.strict.contains(&policy) {
+                known.strict.push(policy);
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn is_governed(&self) -> bool {
@@ -139,4 +207,23 @@ impl<'a> VersionWatch<'a> {
         }
         Ok(Erasure::find(self.fs, self.path, self.id.number, Some(digest)).await?.is_some())
     }
+}
+
+fn input_paths(details: &Details) -> Vec<String> {
+    // A copy repeats the inputs of its origin, which may have been cleared.
+    if let Some(origin) = &details.provenance.origin {
+        return vec![join(&origin.path, origin.version)];
+    }
+
+    let info = &details.release.info;
+    let mut paths: Vec<String> = info.dependencies().map(|id| join(&id.path, id.version)).collect();
+    for input in &info.inputs {
+        if let Input::Snapshot { path, .. } = input {
+            paths.push(path.clone());
+        }
+    }
+    if let Some(resolved) = &details.provenance.resolved {
+        paths.extend(resolved.origins.iter().map(|origin| origin.path.clone()).filter(|path| !path.is_empty()));
+    }
+    paths
 }

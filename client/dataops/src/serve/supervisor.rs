@@ -294,6 +294,7 @@ impl Keeper<'_> {
         }
 
         let model = Model::fetch(models, path, self.key.version.number, version.is_governed()).await?;
+        Box::pin(version.load_lineage()).await?;
         self.apply_policies(version, &model).await?;
         if version.is_erased(&model.digest).await? { Err(erased(version)) } else { Ok(model) }
     }

@@ -60,6 +60,40 @@ fn an_endpoint_follows_approvals_policies_and_erasures() {
 }
 
 #[test]
+#[ignore = "system tier: needs Python"]
+fn a_policy_reaches_earlier_logs_and_retired_versions() {
+    let cluster = Cluster::start_secure(1);
+    let shell = &cluster.shell();
+    shell.run("weft volume create v; weft user add ben --uids '*' --out ben");
+    publish(shell, "/v/m", 1);
+    shell.run(
+        "weft policy create p --read r:admin --write r:admin --approvers r:admin; weft policy attach p /v/m
+        weft model publish weft:/v/m/1 /derived",
+    );
+    let command = format!("--allow-local-users {COMMAND}");
+
+    let earlier = Endpoint::start(shell, "/v/m", &format!("--log-topic calls {command}"));
+    earlier.wait_for_version(ECHO, 1);
+    wait_for("a record", || shell.run("weft stream consume calls --from-beginning").contains(r#""version":1"#));
+    drop(earlier);
+    let retired = Endpoint::start(shell, "/derived", &command);
+    retired.wait_for_version(ECHO, 1);
+
+    shell.run("weft model retire /derived@1; weft policy set p --strict");
+    shell.fails("weft --credential ben stream consume calls --from-beginning", "denied");
+    wait_for("the need for a key", || retired.post("/", "", "").status == 401);
+
+    shell.run("weft policy lift p /streams/calls --reason reviewed");
+    shell.fails(&format!("weft model serve /v/m --listen :0 --log-topic calls {COMMAND}"), "has been lifted");
+
+    shell.run("weft mkdir /v/logs; weft policy attach p /v/logs");
+    let attached = Endpoint::start(shell, "/v/m", &format!("--log-topic calls --streams /v/logs {command}"));
+    wait_for("the endpoint", || attached.post("/", "", "").status == 401);
+    shell.run("weft policy detach p /v/logs");
+    shell.fails("weft --credential ben stream consume calls --streams /v/logs --from-beginning", "denied");
+}
+
+#[test]
 fn a_swap_of_volumes_reports_the_protected_aliases_that_it_moves() {
     let cluster = Cluster::start_secure(1);
     let shell = cluster.shell();

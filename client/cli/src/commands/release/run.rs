@@ -79,6 +79,10 @@ impl LogSink for TopicLog {
         Box::pin(async move { self.0.inherit(policies).await.map_err(|error| error.to_string()) })
     }
 
+    fn set_origins(&mut self, origins: &[serde_json::Value]) {
+        self.0.set_origins(origins);
+    }
+
     fn close(&mut self) -> BoxFuture<'_, ()> {
         self.0.close()
     }

@@ -1,4 +1,4 @@
-//! Finds a volume's *products*: its releases, runs and logged models. Each has a document that names its inputs.
+//! Finds a volume's *products*: its releases, runs, logged models and log topics. A document names the inputs of each.
 //!
 //! A search pages through the volume's directory entries, and then through those that only its snapshots have.
 
@@ -21,13 +21,14 @@ use crate::view::{View, ViewError};
 use crate::{codec, keys};
 
 const MANIFEST: &[u8] = b"weft-release.json";
-const DOCUMENTS: [&[u8]; 3] = [MANIFEST, b"run.json", b"model.json"];
+const SERVED: &[u8] = b"weft-served.json";
+const DOCUMENTS: [&[u8]; 4] = [MANIFEST, SERVED, b"run.json", b"model.json"];
 const PAGE_ENTRIES: usize = 8192;
 const PAGE_DOCUMENTS: usize = 64;
 /// No run's document is longer, nor the description in a manifest.
 const MAX_READ_BYTES: u64 = 8 << 20;
 
-/// A release, run or logged model.
+/// A release, run, logged model or endpoint's log topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Product {
@@ -156,6 +157,8 @@ impl Judge<'_> {
         let is_product = if document.name.as_bytes() == MANIFEST {
             let ledger = place.chain.get(if is_staged { 2 } else { 1 });
             ledger.is_some_and(|(_, ledger)| ledger.flags().has(Flags::LEDGER))
+        } else if document.name.as_bytes() == SERVED {
+            true
         } else {
             let id = name.strip_prefix("m-").unwrap_or(name);
             // A name that is not indexed yet may be shown as a number.
