@@ -38,7 +38,7 @@ const LOCK: &str = "commit.lock";
 pub struct Commit {
     /// It becomes the version's message.
     pub message: String,
-    /// The id of the commit that must be the newest.
+    /// The id of the commit that must be the newest, or at least [`Tree::MIN_ID_DIGITS`] of its digits.
     pub parent: Option<String>,
     /// In order, each with its path in the version.
     pub changes: Vec<(String, Change)>,
@@ -81,13 +81,24 @@ fn commit_id(version: u64, digest: &str) -> String {
     format!("{version:08x}{}", &digest.trim_start_matches("sha256:")[..32])
 }
 
-/// The number in what has the form of a commit's id.
+/// Whether a revision is a commit's id, or the start of one. Neither an alias nor a version's name begins with 0, and
+/// clients shorten an id to no fewer than 5 digits.
+pub(crate) fn is_commit_id(revision: &str) -> bool {
+    let is_short = revision.starts_with('0') && (5..40).contains(&revision.len());
+    (is_short || revision.len() == 40) && revision.bytes().all(|digit| digit.is_ascii_hexdigit())
+}
+
+/// The number in what has the form of a commit's id, unless it is too short to name one commit.
 pub(crate) fn version_of_commit(id: &str) -> Option<u64> {
-    let is_id = id.len() == 40 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    let is_id = is_commit_id(id) && id.len() >= Tree::MIN_ID_DIGITS;
     u64::from_str_radix(id.get(..8).filter(|_| is_id)?, 16).ok()
 }
 
 impl Tree {
+    /// The length of the shortest id. It includes digits of the digest, since a path that is created again, or rolled
+    /// back, may repeat a number.
+    pub const MIN_ID_DIGITS: usize = 12;
+
     fn empty(ledger: &Ledger) -> Tree {
         Tree { commit_id: commit_id(0, &manifest::digest(&[])), directory: join(&ledger.path, 0), manifest: None }
     }
@@ -100,6 +111,10 @@ impl Tree {
     /// In order of their paths.
     pub fn entries(&self) -> &[Entry] {
         self.manifest.as_ref().map_or(&[], |manifest| &manifest.files)
+    }
+
+    fn id_starts_with(&self, digits: &str) -> bool {
+        self.commit_id.starts_with(&digits.to_ascii_lowercase())
     }
 
     /// `None` unless the entry is a regular file.
@@ -172,13 +187,14 @@ impl Releases {
                 (Some(version), _) if ledger.is_erased(version).await? => None,
                 (Some(version), _) => Some(version),
                 _ if revision == "main" => Some(ledger.newest().await?),
+                _ if is_commit_id(revision) => None,
                 (None, Ok(at)) => optional(ledger.resolve(&at).await)?,
                 (None, Err(_)) => None,
             };
 
             let Some(version) = version else { return Ok(None) };
             let tree = optional(ledger.as_commit(version, cache).await)?;
-            Ok(tree.filter(|tree| by_commit.is_none() || tree.commit_id.eq_ignore_ascii_case(revision)))
+            Ok(tree.filter(|tree| by_commit.is_none() || tree.id_starts_with(revision)))
         })
     }
 
@@ -212,8 +228,14 @@ impl Releases {
     ) -> Result<Option<String>> {
         let newest = ledger.names().await?.versions.pop_last().unwrap_or(0);
         let base = ledger.as_commit(newest, cache).await?;
-        if commit.parent.as_ref().is_some_and(|parent| !base.commit_id.starts_with(&parent.to_ascii_lowercase())) {
+        if commit.parent.as_ref().is_some_and(|parent| !base.id_starts_with(parent)) {
             return Ok(None);
+        }
+        if commit.parent.as_ref().is_some_and(|parent| parent.len() < Tree::MIN_ID_DIGITS) {
+            let least = Tree::MIN_ID_DIGITS;
+            return Err(Error::Invalid(format!(
+                "the parent commit is ambiguous: give at least {least} digits of its id"
+            )));
         }
 
         let blobs = Blobs::find(ledger, &base, commit, cache).await?;
@@ -488,6 +510,16 @@ mod tests {
         let changes = changes.iter().map(|(path, change)| (path.to_string(), change.clone())).collect();
         let entries = apply(&base, &Commit { changes, ..Commit::default() }, &blobs.by_hash)?.0;
         Ok(entries.into_iter().map(|entry| entry.path).collect())
+    }
+
+    #[test]
+    fn a_short_id_is_never_read_as_a_decimal_number() {
+        let id = commit_id(16, &"1".repeat(64));
+        for len in 5..=40 {
+            assert!(is_commit_id(&id[..len]));
+            assert_eq!(version_of_commit(&id[..len]), (len >= 12).then_some(16));
+        }
+        assert!(!["16", "007", "1000000", "deadbeefcafe"].into_iter().any(is_commit_id));
     }
 
     #[test]
