@@ -177,6 +177,56 @@ def test_a_stale_parent_is_refused(api, repo):
     assert api.repo_info(repo).sha == first.oid
 
 
+def test_a_short_id_names_its_commit_or_is_refused(api, repo):
+    first = put(api, repo, "file", b"one").oid
+    second = put(api, repo, "file", b"two").oid
+
+    assert read(api, repo, "file", revision=first[:12]) == b"one"
+    # That is how version 16's id begins.
+    with pytest.raises(RevisionNotFoundError, match="12 digits"):
+        read(api, repo, "file", revision="0000001")
+
+    assert status(put, api, repo, "file", b"stale", parent_commit=first[:7]) == 400
+    assert status(put, api, repo, "file", b"stale", parent_commit=first[:12]) == 412
+    put(api, repo, "file", b"three", parent_commit=second[:12])
+
+
+def test_the_steps_of_push_to_hub_take_small_shards(api, repo, tmp_path):
+    api.create_branch(repo, branch="main", exist_ok=True)
+
+    files = {"test.parquet": b"PAR1", "binary": b"a\0b"}
+    shards = []
+    for name, content in files.items():
+        (tmp_path / name).write_bytes(content)
+        shards.append(CommitOperationAdd(name, tmp_path / name))
+        api.preupload_lfs_files(repo, shards[-1:], revision="main")
+        (tmp_path / name).unlink()
+
+    api.create_commit(repo, shards, commit_message="Push", revision="main")
+    assert tree(api.snapshot_download(repo)) == files
+
+
+def test_a_client_before_1_gets_replies_that_it_can_parse(api, http):
+    headers = {"Authorization": f"Bearer {api.token}", "User-Agent": "unknown/None; hf_hub/0.23.5"}
+    name = unique()
+    repo = f"models/team/{name}"
+
+    def call(method, path, body=None):
+        return http.request(method, f"{api.endpoint}/api/{path}", json=body, headers=headers).json()
+
+    assert call("POST", "repos/create", {"organization": "team", "name": name})["url"] == f"hf://{repo}"
+    commit = call("POST", f"{repo}/commit/main", {"key": "file", "value": {"path": "file", "content": "x"}})
+    assert commit["commitUrl"] == f"hf://{repo}/commit/{commit['commitOid']}"
+
+    info = call("GET", repo)
+    for described in info, call("GET", f"models?search={name}")[0]:
+        assert {"private", "downloads", "likes", "tags"} <= described.keys()
+
+    assert info["lastModified"].endswith(".000Z")
+    assert call("GET", f"{repo}/commits/main")[0]["date"] == info["lastModified"]
+    assert call("GET", f"{repo}/tree/main?expand=True")[0]["lastCommit"]["date"] == info["lastModified"]
+
+
 def test_what_is_missing_has_its_own_error(api, repo):
     commit = put(api, repo, "file", b"x")
 

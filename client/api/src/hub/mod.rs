@@ -1,5 +1,6 @@
 //! The Hugging Face Hub's API. A repository is a path with releases, and a commit is a version.
 
+mod dialect;
 mod lfs;
 mod read;
 mod resume;
@@ -14,6 +15,7 @@ use weft_client::Caller;
 use weft_dataops::release::{Kind, Release, Releases, Tree};
 use weft_listener::Body;
 
+use self::dialect::Dialect;
 pub(crate) use self::lfs::expire_forever;
 use self::route::{Route, check_id};
 use crate::call::{Call, json_response, ok};
@@ -42,7 +44,13 @@ impl<'a> Repo<'a> {
 
     async fn tree(&self, revision: &str) -> Result<Tree> {
         let tree = self.releases.tree(&self.path, revision, &self.server.cache).await.map_err(no_repository)?;
-        tree.ok_or_else(|| Cause::NoRevision.with(format!("{} has no alias, version or commit {revision}", self.path)))
+        tree.ok_or_else(|| {
+            let mut why = format!("{} has no alias, version or commit {revision}", self.path);
+            if revision.starts_with('0') && revision.len() < Tree::MIN_ID_DIGITS {
+                why += &format!(": give at least {} digits of a commit's id", Tree::MIN_ID_DIGITS);
+            }
+            Cause::NoRevision.with(why)
+        })
     }
 
     /// `None` if there is no such version, or it is closed to this user.
@@ -63,6 +71,15 @@ impl<'a> Repo<'a> {
     fn url(&self, call: &Call) -> Result<String> {
         let (scheme, host) = self.server.origin(call)?;
         Ok(format!("{scheme}://{host}{}", self.url_path()))
+    }
+
+    /// The URL from which the client parses the repository's kind and id. In an HTTP URL, 0.x takes `hub` for the
+    /// kind, and after a commit it accepts no host but that of `HF_ENDPOINT`.
+    fn display_url(&self, call: &Call) -> Result<String> {
+        match Dialect::of(call) {
+            Dialect::Legacy => Ok(format!("hf://{}s/{}", self.kind, self.id)),
+            Dialect::Current => self.url(call),
+        }
     }
 
     fn url_path(&self) -> String {
@@ -113,23 +130,26 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
 
         let Route { kind, id, action, rest } = route.ok_or_else(|| unsupported(path))?;
         let repo = &Repo::new(server, caller, kind, id)?;
+        let dialect = Dialect::of(call);
         match (method.as_str(), action, rest) {
             ("GET", "auth-check", ["write"]) => write::check(repo).await,
-            ("GET", "" | "auth-check", _) => read::info(repo, "main").await,
-            ("GET", "revision", [revision]) => read::info(repo, revision).await,
+            ("GET", "" | "auth-check", _) => read::info(repo, dialect, "main").await,
+            ("GET", "revision", [revision]) => read::info(repo, dialect, revision).await,
             ("GET", "tree", [revision, dir @ ..]) => read::tree(repo, call, revision, &dir.join("/")).await,
             ("POST", "paths-info", [revision]) => read::paths(repo, call, revision).await,
             ("GET" | "HEAD", "resolve", [revision, file @ ..]) => {
                 read::file(repo, call, revision, &file.join("/")).await
             }
             ("GET", "refs", []) => read::refs(repo).await,
-            ("GET", "commits", [revision]) => read::commits(repo, revision).await,
+            ("GET", "commits", [revision]) => read::commits(repo, dialect, revision).await,
             ("POST", "preupload", [revision]) => write::preupload(repo, call, revision).await,
             ("POST", "info", ["lfs", "objects", "batch"]) => lfs::batch(repo, call, &key).await,
             ("POST", "commit", [revision]) => write::commit(repo, call, revision).await,
+            ("POST", "branch", ["main"]) => write::create_main(repo).await,
             ("POST", "tag", [revision]) => write::tag(repo, call, revision).await,
             ("DELETE", "tag", [alias]) => write::untag(repo, alias).await,
             (_, "xet-write-token" | "xet-read-token", _) => Ok(refuse_xet()),
+            // Given an empty list of `discussions`, transformers would send its token to a public converter.
             _ => Err(unsupported(path)),
         }
     })
@@ -167,7 +187,7 @@ async fn create_or_delete(server: &Server, caller: Caller, call: &mut Call, crea
     }
 
     let is_private = request["private"] == true || request["visibility"] == "private";
-    let url = repo.url(call)?;
+    let url = repo.display_url(call)?;
     if repo.releases.create(&repo.path, is_private).await? {
         return ok(&json!({ "url": url, "name": repo.id }));
     }

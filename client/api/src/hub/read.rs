@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use weft_client::Caller;
 use weft_dataops::release::{Content, Entry, Kind, Releases, Tree};
 
+use super::dialect::Dialect;
 use super::route::check_id;
 use super::{Repo, no_repository, resume, root};
 use crate::call::{Call, MAX_JSON_BYTES, ok};
@@ -57,7 +58,7 @@ async fn entries(repo: &Repo<'_>, tree: &Tree, dir: &str) -> Result<Vec<Entry>> 
     Ok(all)
 }
 
-fn describe(tree: &Tree, path: &str, content: &Content, is_expanded: bool) -> Value {
+fn describe(tree: &Tree, path: &str, content: &Content, is_expanded: bool, dialect: Dialect) -> Value {
     let mut described = match content {
         Content::File { size, sha256, .. } => json!({ "type": "file", "path": path, "size": size, "oid": sha256 }),
         _ => json!({ "type": "directory", "path": path, "size": 0, "oid": tree.commit_id }),
@@ -68,19 +69,20 @@ fn describe(tree: &Tree, path: &str, content: &Content, is_expanded: bool) -> Va
     }
     if let Some(manifest) = tree.manifest.as_ref().filter(|_| is_expanded) {
         let title = manifest.info.message.lines().next().unwrap_or_default();
-        described["lastCommit"] = json!({ "id": tree.commit_id, "title": title, "date": manifest.info.time });
+        let date = dialect.time(&manifest.info.time);
+        described["lastCommit"] = json!({ "id": tree.commit_id, "title": title, "date": date });
     }
     described
 }
 
-pub(super) async fn info(repo: &Repo<'_>, revision: &str) -> Result {
+pub(super) async fn info(repo: &Repo<'_>, dialect: Dialect, revision: &str) -> Result {
     let tree = repo.tree(revision).await?;
 
     let mut siblings = Vec::new();
     for Entry { path, content } in
         entries(repo, &tree, "").await?.iter().filter(|each| each.content != Content::Directory)
     {
-        let file = describe(&tree, path, content, false);
+        let file = describe(&tree, path, content, false, dialect);
         siblings.push(json!({ "rfilename": path, "size": file["size"], "blobId": file["oid"], "lfs": file["lfs"] }));
     }
 
@@ -90,8 +92,10 @@ pub(super) async fn info(repo: &Repo<'_>, revision: &str) -> Result {
         "sha": tree.commit_id,
         "author": repo.id.split_once('/').map(|(team, _)| team),
         "private": repo.caller.fs.metadata(&repo.path).await?.mode & 0o077 == 0,
-        "lastModified": info.map(|info| &info.time),
+        "lastModified": info.map(|info| dialect.time(&info.time)),
         "tags": info.map_or(&[][..], |info| &info.tags),
+        "downloads": 0,
+        "likes": 0,
         "siblings": siblings,
     }))
 }
@@ -111,7 +115,7 @@ pub(super) async fn tree(repo: &Repo<'_>, call: &mut Call, revision: &str, dir: 
     for entry in entries(repo, &tree, real).await? {
         let rest = &entry.path[real.len()..];
         if is_recursive || !rest.trim_start_matches('/').contains('/') {
-            listed.push(describe(&tree, &format!("{dir}{rest}"), &entry.content, is_expanded));
+            listed.push(describe(&tree, &format!("{dir}{rest}"), &entry.content, is_expanded, Dialect::of(call)));
         }
     }
     ok(&listed)
@@ -126,7 +130,8 @@ pub(super) async fn paths(repo: &Repo<'_>, call: &mut Call, revision: &str) -> R
     let mut found = Vec::new();
     for (_, path) in form.iter().filter(|(key, _)| key == "paths") {
         let path = path.trim_matches('/');
-        found.extend(follow(repo, &tree, path).await?.map(|entry| describe(&tree, path, &entry.content, is_expanded)));
+        let Some(entry) = follow(repo, &tree, path).await? else { continue };
+        found.push(describe(&tree, path, &entry.content, is_expanded, Dialect::of(call)));
     }
     ok(&found)
 }
@@ -176,7 +181,7 @@ pub(super) async fn refs(repo: &Repo<'_>) -> Result {
     ok(&json!({ "branches": branches, "tags": tags, "converts": [], "pullRequests": [] }))
 }
 
-pub(super) async fn commits(repo: &Repo<'_>, revision: &str) -> Result {
+pub(super) async fn commits(repo: &Repo<'_>, dialect: Dialect, revision: &str) -> Result {
     let newest = repo.tree(revision).await?.version();
 
     let mut commits = Vec::new();
@@ -185,9 +190,8 @@ pub(super) async fn commits(repo: &Repo<'_>, revision: &str) -> Result {
         let (title, message) = info.message.split_once('\n').unwrap_or((&info.message, ""));
         let authors = [json!({ "user": info.publisher.name })];
         let id = info.commit_id();
-        commits.push(
-            json!({ "id": id, "authors": authors, "date": info.time, "title": title, "message": message.trim() }),
-        );
+        let date = dialect.time(&info.time);
+        commits.push(json!({ "id": id, "authors": authors, "date": date, "title": title, "message": message.trim() }));
     }
     ok(&commits)
 }
@@ -212,5 +216,8 @@ pub(super) async fn list(server: &Server, caller: Caller, call: &mut Call, kind:
     let ids = found.iter().filter_map(|each| each.path.strip_prefix(root.trim_end_matches('/'))?.strip_prefix('/'));
     let ids = ids.filter(|id| check_id(id).is_ok() && words.iter().all(|word| id.to_lowercase().contains(word)));
     let ids = ids.filter(|id| author.is_empty() || id.split_once('/').is_some_and(|(team, _)| team == author));
-    ok(&ids.map(|id| json!({ "id": id })).collect::<Vec<_>>())
+
+    // Early clients require these keys.
+    let listed = |id: &str| json!({ "id": id, "private": null, "tags": null, "downloads": 0, "likes": 0 });
+    ok(&ids.map(listed).collect::<Vec<_>>())
 }

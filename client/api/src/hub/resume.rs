@@ -5,6 +5,7 @@ use weft_dataops::release::{Content, Tree};
 use weft_listener::{Body, text};
 
 use super::Repo;
+use super::dialect::client_version;
 use super::read::follow;
 use crate::call::Call;
 use crate::error::{Cause, Result};
@@ -49,10 +50,4 @@ pub(super) async fn check(repo: &Repo<'_>, call: &mut Call, tree: &Tree, path: &
         }
     }
     Ok(())
-}
-
-/// The major and minor version of `huggingface_hub`; `None` for any other client.
-fn client_version(call: &Call) -> Option<(u32, u32)> {
-    let mut numbers = call.header("user-agent")?.split_once("hf_hub/")?.1.split('.');
-    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }

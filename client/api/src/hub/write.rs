@@ -12,8 +12,10 @@ use super::{Repo, read};
 use crate::call::{Call, json_response, ok, parse_json};
 use crate::error::{Cause, Result};
 
-/// A larger file is uploaded by itself. Smaller ones are part of the commit, which is held in memory.
+/// A larger file is uploaded by itself. Smaller texts are part of the commit, which is held in memory.
 const MAX_REGULAR_BYTES: u64 = 1 << 10;
+/// These count as binary whatever their first bytes are.
+const BINARY_SUFFIXES: [&str; 4] = [".arrow", ".bin", ".parquet", ".safetensors"];
 const MAX_COMMIT_BYTES: usize = 32 << 20;
 const MAX_IGNORE_BYTES: u64 = 1 << 20;
 
@@ -28,6 +30,18 @@ struct Preupload {
 struct Planned {
     path: String,
     size: u64,
+    /// The first bytes, in Base64.
+    sample: Option<String>,
+}
+
+impl Planned {
+    /// Clients count on LFS for a binary file of any size: `datasets` deletes each shard before the commit.
+    fn needs_lfs(&self) -> bool {
+        let has_nul = |sample: &str| STANDARD.decode(sample).is_ok_and(|bytes| bytes.contains(&0));
+        let has_suffix = BINARY_SUFFIXES.into_iter().any(|suffix| self.path.ends_with(suffix));
+        let is_binary = has_suffix || self.sample.as_deref().is_some_and(has_nul);
+        self.size > MAX_REGULAR_BYTES || (self.size > 0 && is_binary)
+    }
 }
 
 /// One line of a commit.
@@ -71,10 +85,11 @@ pub(super) async fn preupload(repo: &Repo<'_>, call: &mut Call, revision: &str) 
     }
     let rules = rules.build().map_err(invalid)?;
 
-    let plan = |Planned { path, size }: &Planned| {
+    let plan = |file: &Planned| {
+        let path = &file.path;
         let is_new = read::find(&tree, path).is_none();
         let is_ignored = is_new && rules.matched_path_or_any_parents(path.trim_start_matches('/'), false).is_ignore();
-        let mode = if *size > MAX_REGULAR_BYTES { "lfs" } else { "regular" };
+        let mode = if file.needs_lfs() { "lfs" } else { "regular" };
         // A folder from `weft model get` has its manifest, and the new version gets its own.
         json!({ "path": path, "uploadMode": mode, "shouldIgnore": is_ignored || path == MANIFEST })
     };
@@ -88,7 +103,7 @@ pub(super) async fn commit(repo: &Repo<'_>, call: &mut Call, revision: &str) -> 
 
     let id = repo.releases.commit(&repo.path, commit, repo.server.cache.clone()).await?;
     let id = id.ok_or_else(|| Cause::Stale.with("A commit has happened since. Please refresh and try again."))?;
-    ok(&json!({ "success": true, "commitOid": id, "commitUrl": format!("{}/commit/{id}", repo.url(call)?) }))
+    ok(&json!({ "success": true, "commitOid": id, "commitUrl": format!("{}/commit/{id}", repo.display_url(call)?) }))
 }
 
 fn parse_commit(lines: &[u8]) -> Result<Commit> {
@@ -113,6 +128,12 @@ fn parse_commit(lines: &[u8]) -> Result<Commit> {
         commit.changes.push(change);
     }
     Ok(commit)
+}
+
+/// `push_to_hub(revision="main")` first creates that branch, and goes on if it exists.
+pub(super) async fn create_main(repo: &Repo<'_>) -> Result {
+    repo.tree("main").await?;
+    Ok(json_response(StatusCode::CONFLICT, &json!({ "error": "the branch main already exists" })))
 }
 
 /// As on the Hub, a tag that exists does not move.

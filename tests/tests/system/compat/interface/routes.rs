@@ -24,7 +24,7 @@ const UNKNOWN: [&str; 16] = [
     "api POST /mlflow/api/2.0/mlflow/logged-models/m-00000000000000000000000000000001/none-such",
     "api GET /mlflow/api/2.0/mlflow/runs/delete",
     "api GET /hub/api/none-such",
-    "api POST /hub/api/models/team/m/branch/main",
+    "api POST /hub/api/models/team/m/branch/other",
     "api HEAD /hub/team/m/none-such/main/file",
     "console GET /none-such",
     "console GET /sign-out",
