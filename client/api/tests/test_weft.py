@@ -505,3 +505,17 @@ def test_a_full_quota_refuses_writes_until_there_is_room(key):
         weft("volume", "quota", volume, "--bytes", "1G")
         client.log_metric(run, "m", 3, step=3)
         assert [each.value for each in client.get_metric_history(run, "m")] == [1, 3]
+
+
+def test_the_images_of_mlflow_2_are_stored(client, run, tmp_path):
+    steps = ["10", "23", "5", "99"]
+    for step in steps:
+        client.log_text(run, step, f"images/im%step%{step}%timestamp%1798734609256%k20e.png")
+
+    client.download_artifacts(run, "", tmp_path)
+    assert sorted(each.read_text() for each in (tmp_path / "images").iterdir()) == steps
+
+
+def test_a_multipart_upload_is_refused_in_the_words_that_clients_know(ours):
+    reply = requests.post(f"{ours.uri}/api/2.0/mlflow-artifacts/mpu/create/0", json={}, auth=ours.auth)
+    assert reply.json()["message"] == "Multipart upload is not supported for the current artifact repository"

@@ -6,13 +6,11 @@ use weft_client::{Caller, Kind};
 use weft_dataops::tracking::Tracking;
 
 use super::fields::Fields;
-use super::{python_client, reply, unsupported};
+use super::{artifact_names, python_client, reply, unsupported};
 use crate::call::{Call, ok};
 use crate::error::{Cause, Error, Result};
 use crate::server::SearchRoot;
 use crate::transfer;
-
-const MAX_DECODINGS: usize = 10;
 
 pub(super) async fn answer(store: &Tracking, caller: &Caller, call: &mut Call, path: &str) -> Result {
     let fs = store.fs();
@@ -24,11 +22,8 @@ pub(super) async fn answer(store: &Tracking, caller: &Caller, call: &mut Call, p
             return Ok(response);
         }
         "PUT" => {
-            let path = decoded(path);
-            if path.contains(|letter: char| letter == '#' || letter.is_ascii_control()) {
-                let why = "MLflow's clients cannot list a name with `#` or a control character";
-                return Err(Cause::Invalid.with(format!("Invalid path {path:?}: {why}")));
-            }
+            let path = artifact_names::stored(path);
+            artifact_names::check(&path)?;
 
             let target = store.writable_artifact_path(&path).await?;
             fs.create_dir_all(target.rsplit_once('/').map_or("/", |(dir, _)| dir)).await?;
@@ -53,20 +48,14 @@ pub(super) async fn answer(store: &Tracking, caller: &Caller, call: &mut Call, p
     reply::done()
 }
 
-/// MLflow's clients decode the names that they list until no escape is left, so names are stored that way.
-fn decoded(path: &str) -> String {
-    let decode = |path: String| String::from_utf8_lossy(&urlencoding::decode_binary(path.as_bytes())).into_owned();
-    (0..MAX_DECODINGS).fold(path.into(), |path, _| decode(path))
-}
-
 /// A file that was written in another way may have an escape in its name.
 async fn find(store: &Tracking, path: &str) -> Result<String> {
     let exact = store.artifact_path(path)?;
-    let Some((owner, rest)) = path.split_once("/artifacts/").filter(|_| path.contains('%')) else { return Ok(exact) };
-    if store.fs().try_exists(&exact).await? {
+    let stored = artifact_names::stored(path);
+    if stored == path || store.fs().try_exists(&exact).await? {
         return Ok(exact);
     }
-    Ok(store.artifact_path(&format!("{owner}/artifacts/{}", decoded(rest)))?)
+    Ok(store.artifact_path(&stored)?)
 }
 
 /// For MLflow 2 and R. Its paths are relative to the run's artifacts.

@@ -1,5 +1,6 @@
 //! MLflow's REST API.
 
+mod artifact_names;
 mod artifacts;
 mod fields;
 mod python_client;
@@ -16,6 +17,8 @@ use crate::error::{Cause, Error, Result};
 use crate::server::{SearchRoot, Server};
 
 const HOW_TO_LOG_IN: &str = "set MLFLOW_TRACKING_USERNAME to the key, and MLFLOW_TRACKING_PASSWORD to its secret";
+/// Clients fall back to a plain upload when they get exactly these words.
+const NO_MULTIPART: &str = "Multipart upload is not supported for the current artifact repository";
 
 pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str]) -> BoxFuture<'a, Result> {
     Box::pin(async move {
@@ -29,6 +32,7 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
             ["api", "2.0", "mlflow-artifacts", "artifacts", rest @ ..] => {
                 return artifacts::answer(store, &caller, call, &rest.join("/")).await;
             }
+            ["api", "2.0", "mlflow-artifacts", "mpu", ..] => return Err(Cause::Unsupported.with(NO_MULTIPART)),
             ["api", "2.0", "mlflow", route @ ..] | ["api", "2.0", "preview", "mlflow", route @ ..] => route,
             _ => return Err(unsupported(path)),
         };
