@@ -245,3 +245,17 @@ def test_an_odd_name_leaves_the_artifacts_readable(client, run, tmp_path):
     client.download_artifacts(run, "", tmp_path)
     assert [each.name for each in tmp_path.iterdir()] == ["a b.txt"]
     assert read(f"runs:/{run}/a%20b.txt") == "x"
+
+
+def test_long_values_do_not_end_a_job(client, experiment, run):
+    long = "é" * 9000
+    for _ in range(2):
+        client.log_param(run, "features", long)
+        client.set_tag(run, "features", long)
+    data = client.get_run(run).data
+    assert (data.params["features"], data.tags["features"]) == (long[:6000], long[:8000])
+
+    pairs = {"f(x)": long}
+    assert client.create_run(experiment, tags=pairs).data.tags["f(x)"] == long
+    model = client.create_logged_model(experiment, tags=pairs, params=pairs)
+    assert model.tags["f(x)"] == model.params["f(x)"] == long

@@ -459,8 +459,6 @@ def test_limits(ours, client, experiment, run):
         ("runs/log-batch", {"metrics": [point | {"step": step} for step in range(1001)]}),
         ("runs/log-metric", point | {"key": "k" * 251}),
         ("runs/log-metric", point | {"value": "many"}),
-        ("runs/log-parameter", {"key": "p", "value": "v" * 6001}),
-        ("runs/set-tag", {"key": "t", "value": "v" * 8001}),
         ("experiments/create", {"name": "n" * 501}),
         ("runs/search", {"filter": " AND ".join(["metrics.m > 0"] * 101)}),
         ("runs/search", {"filter": f"tags.t = '{'v' * (64 << 10)}'"}),
@@ -519,3 +517,19 @@ def test_the_images_of_mlflow_2_are_stored(client, run, tmp_path):
 def test_a_multipart_upload_is_refused_in_the_words_that_clients_know(ours):
     reply = requests.post(f"{ours.uri}/api/2.0/mlflow-artifacts/mpu/create/0", json={}, auth=ours.auth)
     assert reply.json()["message"] == "Multipart upload is not supported for the current artifact repository"
+
+
+def test_a_score_that_misses_its_model_is_reported(ada, ours, client, experiment, run):
+    model = client.create_logged_model(experiment).model_id
+    score = {"run_id": run, "key": "auc", "value": 0.9, "timestamp": 1, "model_id": model}
+    ada.post("runs/log-metric", **score)
+
+    weft("policy", "create", policy := unique(), "--read", "u:admin", "--write", "u:admin")
+    weft("policy", "attach", policy, f"/experiments/{experiment}/models/{model}")
+    assert error(ada.request("POST", "runs/log-metric", json=score | {"key": "f1"})) == (403, DENIED)
+    assert [each.key for each in client.get_logged_model(model).metrics] == ["auc"]
+    assert client.get_run(run).data.metrics == {"auc": 0.9, "f1": 0.9}
+
+    client.delete_logged_model(model)
+    ours.post("runs/log-metric", **score)
+    assert model in client.get_run(run).data.tags["weft.warning"]

@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 use super::claim::Overlap;
 use super::experiment::{self, MODELS, REQUESTS, check_active, check_format, set_deleted, set_tag};
 use super::filter::{Attribute, Entity, Key, Schema, Value};
+use super::inheritance::warn;
 use super::metrics::{self, LOG};
-use super::names::{check_length, check_name, check_pairs, no_such};
-use super::run::{MAX_PARAM_CHARS, MAX_TAG_CHARS, add_params};
+use super::names::{check_length, check_name, no_such};
+use super::run::{MAX_TAG_CHARS, add_params};
 use super::runs::{ARTIFACTS, store_new};
 use super::search::{Plan, Searchable};
 use super::{ACTIVE, CONCURRENCY, DatasetFilter, ExperimentId, FORMAT, Metric, ModelId, Page, Pairs, Point, RunId};
@@ -143,13 +144,11 @@ impl Tracking {
 
     /// Adds parameters, none of which may change.
     pub async fn log_model_params(&self, id: ModelId, params: &Pairs) -> Result<()> {
-        check_pairs("parameter", params, MAX_PARAM_CHARS)?;
         self.update_model(id, &|model| add_params(&mut model.params, params)).await
     }
 
     /// Sets tags.
     pub async fn tag_logged_model(&self, id: ModelId, tags: &Pairs) -> Result<()> {
-        check_pairs("tag", tags, MAX_TAG_CHARS)?;
         let add = |model: &mut LoggedModel| {
             model.tags.extend(tags.clone());
             Ok(())
@@ -201,17 +200,30 @@ impl Tracking {
         join(&join(&self.experiment_path(id.experiment()), MODELS), id)
     }
 
-    /// Evaluating a model needs only the right to read it. The points then belong to the run alone, as they do if
-    /// the run has a strict policy that the model lacks.
-    pub(super) async fn log_model_points(&self, run: &Dir, model: &str, points: &[Metric]) -> Result<()> {
+    /// Fails if this user may not write to the model, since searches would then rank it without these points. The run
+    /// only gets a warning if the model is gone, or if a strict policy keeps the points from the model's readers.
+    pub(super) async fn log_model_points(&self, run: &Dir, id: RunId, model: &str, points: &[Metric]) -> Result<()> {
         let append = async {
             let dir = self.writable_model(model.parse()?).await?;
-            if self.is_as_closed(&dir, run).await? { metrics::append(&dir, points).await.map(drop) } else { Ok(()) }
+            let is_as_closed = self.is_as_closed(&dir, run).await?;
+            if is_as_closed {
+                metrics::append(&dir, points).await?;
+            }
+            Ok::<_, Error>(is_as_closed)
         };
-        match Box::pin(append).await {
-            Err(error) if error.is_unwritable() || error.is_gone() || matches!(error, Error::Invalid(_)) => Ok(()),
-            appended => appended,
-        }
+
+        let outcome = format!("the metrics for the logged model {model} are stored only in the run");
+        let why = match Box::pin(append).await {
+            Ok(true) => return Ok(()),
+            Ok(false) => "the model lacks a strict policy of the run",
+            Err(error) if error.is_gone() || matches!(error, Error::Invalid(_)) => "the model is missing or deleted",
+            Err(error) if error.is_unwritable() => {
+                let remedy = "ask its owner for write access (`weft share --write`), or log them without a model";
+                return Err(Error::Denied(format!("{outcome}: {error}; {remedy}")));
+            }
+            Err(error) => return Err(error),
+        };
+        warn(run, id, &format!("{outcome}: {why}")).await
     }
 
     pub(super) async fn writable_model(&self, id: ModelId) -> Result<Dir> {
@@ -285,9 +297,7 @@ fn check(new: &LoggedModel) -> Result<()> {
     }
 
     check_length("the type of the model", &new.model_type, MAX_TAG_CHARS)?;
-    check_length("the id of the run", &new.run_id, MAX_TAG_CHARS)?;
-    check_pairs("parameter", &new.params, MAX_PARAM_CHARS)?;
-    check_pairs("tag", &new.tags, MAX_TAG_CHARS)
+    check_length("the id of the run", &new.run_id, MAX_TAG_CHARS)
 }
 
 fn load(dir: &Dir, id: ModelId) -> BoxFuture<'_, Result<LoggedModel>> {

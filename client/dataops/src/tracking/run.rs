@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::filter::{Attribute, Entity, Key, Schema, Value};
-use super::names::{check_key, check_pairs};
+use super::names::check_key;
 use super::search::Searchable;
 use super::{Dataset, Metric, Pairs, Point, RunId, footprint};
 use crate::error::{Error, Result};
@@ -18,7 +18,7 @@ pub const PARENT_TAG: &str = "mlflow.parentRunId";
 /// The tag that holds the description of a run or an experiment.
 pub const NOTE_TAG: &str = "mlflow.note.content";
 
-pub(super) const MAX_PARAM_CHARS: usize = 6000;
+const MAX_PARAM_CHARS: usize = 6000;
 pub(super) const MAX_TAG_CHARS: usize = 8000;
 const MAX_BATCH: usize = 1000;
 
@@ -155,9 +155,26 @@ impl Batch {
                 return Err(Error::Invalid(format!("the metric {key} has a negative timestamp")));
             }
         }
-        check_pairs("parameter", &self.params, MAX_PARAM_CHARS)?;
-        check_pairs("tag", &self.tags, MAX_TAG_CHARS)
+        self.params.keys().try_for_each(|key| check_key("parameter", key))?;
+        self.tags.keys().try_for_each(|key| check_key("tag", key))
     }
+
+    /// Truncates long values, as MLflow's server does: an error would end the job. Returns a warning for each.
+    pub(super) fn truncate(&mut self) -> Vec<String> {
+        let mut warnings = truncate_values("parameter", &mut self.params, MAX_PARAM_CHARS);
+        warnings.extend(truncate_values("tag", &mut self.tags, MAX_TAG_CHARS));
+        warnings
+    }
+}
+
+fn truncate_values(what: &str, pairs: &mut Pairs, max_chars: usize) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (key, value) in pairs {
+        let Some((end, _)) = value.char_indices().nth(max_chars) else { continue };
+        value.truncate(end);
+        warnings.push(format!("the {what} {key} was truncated to {max_chars} characters"));
+    }
+    warnings
 }
 
 /// Adds parameters, none of which may change.

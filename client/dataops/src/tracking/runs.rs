@@ -12,8 +12,9 @@ use weft_client::{Attr, File};
 use super::claim::Overlap;
 use super::experiment::{self, REQUESTS, check_active, check_format, set_deleted, set_tag};
 use super::filter::RUNS;
+use super::inheritance::warn;
 use super::metrics::{self, LOG, keep_latest};
-use super::names::{check_length, check_pairs, no_such};
+use super::names::{check_length, no_such};
 use super::run::{MAX_TAG_CHARS, add_params};
 use super::search::{Plan, Ranked};
 use super::{ACTIVE, Batch, CONCURRENCY, Dataset, ExperimentId, FORMAT, Metric, NAME_TAG, Page, Pairs, Point, Run};
@@ -35,7 +36,6 @@ type Match = Ranked<(Arc<Run>, Dir)>;
 impl Tracking {
     /// Starts a run. Its name is the tag [`NAME_TAG`], and is invented if that is missing.
     pub async fn create_run(&self, experiment: ExperimentId, user: &str, start_ms: i64, tags: Pairs) -> Result<Run> {
-        check_pairs("tag", &tags, MAX_TAG_CHARS)?;
         check_length("the user", user, MAX_TAG_CHARS)?;
         let parent = self.writable_experiment(experiment).await?;
         let location = experiment::read(&parent, experiment).await?.artifact_location;
@@ -60,9 +60,12 @@ impl Tracking {
         Ok(Run { is_deleted: run.is_deleted || active.is_none(), ..run })
     }
 
-    /// Adds to a run, durably. If a parameter would change, nothing is added.
+    /// Adds to a run, durably. If a parameter would change, nothing is added. Long values are truncated, and the
+    /// run's tag `weft.warning` says so. If a logged model refuses its points, the call fails, and the run keeps them.
     pub async fn log(&self, id: RunId, mut batch: Batch) -> Result<()> {
         batch.check()?;
+        let warnings = batch.truncate();
+
         let dir = self.writable_run(id).await?;
         if !batch.params.is_empty() || !batch.tags.is_empty() {
             let add = |run: &mut Run| {
@@ -71,6 +74,9 @@ impl Tracking {
             };
             update(&dir, id, &add).await?;
         }
+        if !warnings.is_empty() {
+            warn(&dir, id, &warnings.join("\n")).await?;
+        }
 
         if batch.metrics.is_empty() {
             return Ok(());
@@ -78,16 +84,19 @@ impl Tracking {
 
         let of_models = take_model_points(id, &mut batch.metrics);
         let written = metrics::append(&dir, &batch.metrics).await?;
-        for (model, points) in of_models {
-            self.log_model_points(&dir, &model, &points).await?;
-        }
-
         if written.start / CHECKPOINT_BYTES != written.end / CHECKPOINT_BYTES
             && let Err(error) = Box::pin(checkpoint(&dir, id, written.end)).await
         {
             tracing::debug!(%error, "readers scan more of the log until the next checkpoint");
         }
-        Ok(())
+
+        // One model's refusal does not keep the points from the others.
+        let mut result = Ok(());
+        for (model, points) in of_models {
+            let logged = self.log_model_points(&dir, id, &model, &points).await;
+            result = result.and(logged);
+        }
+        result
     }
 
     /// Sets those of the status, the end and the name that are given. The result lacks recent metrics.
