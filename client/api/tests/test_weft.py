@@ -533,3 +533,38 @@ def test_a_score_that_misses_its_model_is_reported(ada, ours, client, experiment
     client.delete_logged_model(model)
     ours.post("runs/log-metric", **score)
     assert model in client.get_run(run).data.tags["weft.warning"]
+
+
+def test_concurrent_promotions_leave_one_version_in_production(client, name, source):
+    for _ in range(2):
+        client.create_model_version(name, source)
+
+    for stage in "Production", "Staging", "Production":
+        with ThreadPoolExecutor(2) as pool:
+            moves = [pool.submit(client.transition_model_version_stage, name, each, stage, True) for each in "12"]
+        assert [move.result().current_stage for move in moves] == [stage, stage]
+        assert sorted(client.get_model_version(name, each).current_stage for each in "12") == ["Archived", stage]
+
+
+def test_a_stage_moves_a_served_model_until_an_alias_is_protected(client, name, run, source):
+    client.create_model_version(name, source)
+    client.log_text(run, "second", "model/weights")
+    client.create_model_version(name, source)
+    client.transition_model_version_stage(name, "1", "Production")
+
+    files = [sys.executable, "-m", "http.server", "--bind", "127.0.0.1", "--directory", "{dir}", "{port}"]
+    command = ["weft", "model", "serve", f"/models/{name}", "--listen=:0", "--route=stage:Production", "--", *files]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as serving:
+        try:
+            url = next(found[0] for line in serving.stdout if (found := re.search(r"http://[\d.:]+", line)))
+            wait_until(lambda: requests.get(f"{url}/weights").text == "first")
+            client.transition_model_version_stage(name, "2", "Production", True)
+            wait_until(lambda: requests.get(f"{url}/weights").text == "second")
+
+            weft("model", "protect", f"/models/{name}", "champion", "--approvers", "u:admin")
+            client.transition_model_version_stage(name, "1", "Production", True)
+            assert b"is protected" in subprocess.run(command, check=False, capture_output=True, timeout=60).stderr
+            assert any("is protected" in line for line in serving.stdout)
+            assert requests.get(f"{url}/weights").text == "second"
+        finally:
+            serving.terminate()

@@ -57,7 +57,11 @@ async fn change_model(store: &Tracking, method: &str, action: &str, fields: &Fie
 
 async fn latest_versions(store: &Tracking, name: &str, fields: &Fields) -> Result {
     let stages: Vec<Stage> = fields.texts("stages")?.iter().map(|stage| stage.parse()).collect::<Result<_, _>>()?;
-    let model = store.registered_model(name).await?;
+    let mut model = store.registered_model(name).await?;
+    if model.latest_in(&stages)?.len() < stages.len() {
+        // A read that overlaps a promotion can see the new version before it, and the old one after it.
+        model = store.registered_model(name).await?;
+    }
 
     let latest = model.latest_in(&stages)?;
     reply::list("model_versions", &latest, None, |version| reply::version(version))

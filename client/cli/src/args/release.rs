@@ -27,6 +27,7 @@ pub(crate) enum ModelCommand {
 Examples:
   weft model serve /models/churn --listen 127.0.0.1:8000                  an MLflow model
   weft model serve /models/churn --listen :8000 --route champion=90,challenger=10
+  weft model serve /models/churn --listen :8000 --route stage:Production
   weft model serve /models/churn --listen :8000 --ready /health -- python {dir}/server.py {port}
   weft model serve /models/churn --listen 0.0.0.0:443 --replicas 4 --tls-cert cert.pem --tls-key key.pem --require-key
   weft model serve /models/churn --listen :8000 --shadow challenger --log-topic churn-requests
@@ -354,7 +355,8 @@ pub(crate) struct ServeArgs {
     /// HOST:PORT, or :PORT for loopback. Port 0 picks a free one
     #[arg(long, value_name = "ADDR", value_parser = listen_address)]
     pub(crate) listen: String,
-    /// Aliases or versions, with weights. Default: champion, or latest if that is unprotected and unset at the start
+    /// Aliases, versions or MLflow's stages (stage:Production), with weights. Default: champion, or latest if that is
+    /// unprotected and unset at the start
     #[arg(long, value_name = "REF=WEIGHT,..")]
     pub(crate) route: Option<Routes>,
     /// The path that answers with 2xx while a server is ready. Default: /ping, which may also be unknown to it

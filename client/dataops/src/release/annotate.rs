@@ -174,11 +174,17 @@ impl Ledger {
         let (info, provenance) = Info::read_with_provenance(&self.fs, &join(&self.path, version)).await?;
         let release = Release { path: self.path.clone(), aliases, info: Info { version, ..info } };
 
-        // Any publisher can write the file, so a line that does not parse must not hide the version.
-        let text = permitted(self.read_annotations(version).await)?.map(|(text, _)| text).unwrap_or_default();
-        let lines = text.split(|byte| *byte == b'\n');
-        let annotations = lines.filter_map(|line| serde_json::from_slice(line).ok()).collect();
+        let annotations = permitted(self.annotations(version).await)?.unwrap_or_default();
         Ok(Details { release, provenance, annotations })
+    }
+
+    /// Oldest first.
+    pub(crate) async fn annotations(&self, version: u64) -> Result<Vec<Annotation>> {
+        let (text, _) = self.read_annotations(version).await?;
+
+        // Any publisher can write the file, so a line that does not parse must not hide the version.
+        let lines = text.split(|byte| *byte == b'\n');
+        Ok(lines.filter_map(|line| serde_json::from_slice(line).ok()).collect())
     }
 
     /// Removes the annotations of versions that are gone.

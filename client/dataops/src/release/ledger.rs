@@ -382,9 +382,9 @@ impl Ledger {
         Ok(if newest == names.aliases.get(LATEST) { None } else { newest.copied() })
     }
 
-    /// Serialises numbering, retiring and the start of staging. No reader can hold it up, and the lock of a client that
-    /// died is freed within seconds.
-    pub(super) async fn lock(&self) -> Result<FileLock> {
+    /// Serialises numbering, retiring, the start of staging, and MLflow's stage transitions. No reader can hold it up,
+    /// and the lock of a client that died is freed within seconds.
+    pub(crate) async fn lock(&self) -> Result<FileLock> {
         self.lock_with(Lock::WRITER).await
     }
 

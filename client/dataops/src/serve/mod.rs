@@ -12,6 +12,7 @@ mod policies;
 mod pool;
 mod processes;
 mod proxy;
+mod resolver;
 mod route;
 mod server;
 mod supervisor;
@@ -36,7 +37,9 @@ use self::log::Log;
 pub use self::log::LogSink;
 use self::policies::VersionWatch;
 use self::proxy::{Front, Proxy};
+use self::resolver::Resolver;
 pub use self::route::Routes;
+use self::route::Selector;
 use self::server::Launch;
 use self::supervisor::{Arm, Context, Id, Supervisor, Target};
 #[doc(hidden)]
@@ -160,13 +163,14 @@ pub async fn serve_with(
         None => default_route(models, &ledger).await?,
     };
 
-    let mut refs: Vec<Ref> = routes.iter().map(|(at, _)| at.clone()).chain(settings.shadow.clone()).collect();
+    let shadow = settings.shadow.clone().map(Selector::Ref);
+    let mut refs: Vec<Selector> = routes.iter().map(|(at, _)| at.clone()).chain(shadow).collect();
     let mut arms = Vec::new();
     for (nth, at) in refs.iter().enumerate() {
         let is_shadow = nth == routes.len();
         let name = if is_shadow { format!("shadow {at}") } else { at.to_string() };
-        let found = Id::of(&ledger, at).await;
-        let awaits_approval = options.routes.is_none() && !is_shadow && *at == champion();
+        let found = Resolver::default().resolve(models, &ledger, at).await;
+        let awaits_approval = options.routes.is_none() && !is_shadow && *at == Selector::Ref(champion());
         let wanted = if awaits_approval { optional(found)? } else { Some(found?) };
         arms.push(Arm { name, is_shadow, wanted, serving: None });
     }
@@ -215,12 +219,13 @@ pub async fn serve_with(
     let mut supervisor = Supervisor::new(&context, arms);
     let mut stop = std::pin::pin!(stop);
     let mut result = loop {
-        let is_fallback = options.routes.is_none() && refs[0] != champion() && models.fs().client().is_authenticated();
+        let is_champion = refs[0] == Selector::Ref(champion());
+        let is_fallback = options.routes.is_none() && !is_champion && models.fs().client().is_authenticated();
         let approved = tokio::select! {
             result = supervise(&mut supervisor, models, path, &refs, report, stop.as_mut()) => break result,
             approved = Box::pin(until_protected(models, path)), if is_fallback => approved,
         };
-        refs[0] = champion();
+        refs[0] = Selector::Ref(champion());
         supervisor.reroute(CHAMPION.into(), approved);
     };
 
@@ -247,14 +252,15 @@ async fn supervise(
     supervisor: &mut Supervisor<'_>,
     models: &Releases,
     path: &str,
-    refs: &[Ref],
+    refs: &[Selector],
     report: &dyn Fn(Event),
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
     // A stream of its own, so that servers are supervised while the cluster does not reply.
-    let polls = stream::unfold(vec![true; refs.len()], async |mut resolved| {
+    let start = (Resolver::default(), vec![true; refs.len()]);
+    let polls = stream::unfold(start, |(mut resolver, mut resolved)| async move {
         tokio::time::sleep(POLL_INTERVAL).await;
-        Some((poll(models, path, refs, &mut resolved, report).await, resolved))
+        Some((poll(models, path, refs, &mut resolver, &mut resolved, report).await, (resolver, resolved)))
     });
     let mut polls = std::pin::pin!(polls);
     let mut stop = std::pin::pin!(stop);
@@ -282,7 +288,7 @@ fn champion() -> Ref {
 async fn default_route(models: &Releases, ledger: &Ledger) -> Result<Routes> {
     let exists = optional(ledger.resolve(&champion()).await)?.is_some();
     let at = if exists || is_protected(models, &ledger.path).await? { champion() } else { Ref::latest() };
-    Ok(Routes(vec![(at, 1)]))
+    Ok(Routes(vec![(Selector::Ref(at), 1)]))
 }
 
 async fn is_protected(models: &Releases, path: &str) -> Result<bool> {
@@ -302,7 +308,8 @@ async fn until_protected(models: &Releases, path: &str) -> Option<Id> {
 async fn poll(
     models: &Releases,
     path: &str,
-    routes: &[Ref],
+    routes: &[Selector],
+    resolver: &mut Resolver,
     resolved: &mut [bool],
     report: &dyn Fn(Event),
 ) -> Vec<Target> {
@@ -313,9 +320,11 @@ async fn poll(
     for (at, resolved) in routes.iter().zip(resolved) {
         let (target, failure) = match &ledger {
             Err(error) => (Target::Unknown, Some(error.to_string())),
-            Ok(ledger) => match Id::of(ledger, at).await {
+            Ok(ledger) => match resolver.resolve(models, ledger, at).await {
                 Ok(version) => (Target::Version(version), None),
-                Err(error @ Error::NotFound(_)) => (Target::Missing(ledger.created), Some(error.to_string())),
+                Err(error @ (Error::NotFound(_) | Error::Denied(_))) => {
+                    (Target::Missing(ledger.created), Some(error.to_string()))
+                }
                 Err(error) => (Target::Unknown, Some(error.to_string())),
             },
         };

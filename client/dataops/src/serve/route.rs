@@ -1,27 +1,57 @@
 //! Weighted routes, and the choice of one for a request. Pure.
 
+use std::fmt;
 use std::str::FromStr;
 
 use crate::error::{Error, Result};
 use crate::release::Ref;
+use crate::tracking::Stage;
 
 const MAX_ROUTES: usize = 16;
 
-/// The aliases or versions that share the traffic, with their weights.
+/// The aliases, versions or stages that share the traffic, with their weights.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Routes(pub(super) Vec<(Ref, u32)>);
+pub struct Routes(pub(super) Vec<(Selector, u32)>);
+
+/// How a route names its version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Selector {
+    Ref(Ref),
+    /// The newest version in one of MLflow's stages.
+    Stage(Stage),
+}
+
+impl FromStr for Selector {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Selector> {
+        match text.trim().strip_prefix("stage:") {
+            Some(stage) => stage.trim().parse().map(Selector::Stage),
+            None => text.parse().map(Selector::Ref),
+        }
+    }
+}
+
+impl fmt::Display for Selector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Selector::Ref(at) => write!(f, "{at}"),
+            Selector::Stage(stage) => write!(f, "stage:{}", stage.name()),
+        }
+    }
+}
 
 impl FromStr for Routes {
     type Err = Error;
 
-    /// `champion=90,challenger=10`. A missing weight is 100.
+    /// `champion=90,challenger=10`, or `stage:Production`. A missing weight is 100.
     fn from_str(text: &str) -> Result<Routes> {
         let invalid = |why: &str| Error::Invalid(format!("{why}: routes look like champion=90,challenger=10"));
-        let mut routes: Vec<(Ref, u32)> = Vec::new();
+        let mut routes: Vec<(Selector, u32)> = Vec::new();
 
         for route in text.split(',').filter(|route| !route.trim().is_empty()) {
             let (at, weight) = route.split_once('=').unwrap_or((route, "100"));
-            let at = at.parse()?;
+            let at: Selector = at.parse()?;
             let weight = weight.trim().trim_end_matches('%').trim_end();
             if routes.iter().any(|(other, _)| *other == at) || routes.len() == MAX_ROUTES {
                 return Err(invalid(&format!("{at} is repeated, or there are more than {MAX_ROUTES} routes")));
@@ -61,11 +91,12 @@ mod tests {
 
     #[test]
     fn routes_are_accepted_as_people_type_them() {
-        let alias = |name: &str| Ref::Alias(name.into());
-        let expected = Routes(vec![(alias("a"), 90), (Ref::Version(3), 10)]);
+        let alias = |name: &str| Selector::Ref(Ref::Alias(name.into()));
+        let expected = Routes(vec![(alias("a"), 90), (Selector::Ref(Ref::Version(3)), 10)]);
         assert_eq!(" @a = 90%, 3=10, off=0,".parse::<Routes>().unwrap(), expected);
         assert_eq!("a".parse::<Routes>().unwrap(), Routes(vec![(alias("a"), 100)]));
-        for bad in ["", "a=0", "a=0.9", "a=-1", "a=1,a=2", "=3"] {
+        assert_eq!("stage:staging =5".parse::<Routes>().unwrap().0, [(Selector::Stage(Stage::Staging), 5)]);
+        for bad in ["", "stage:live", "a=0", "a=0.9", "a=-1", "a=1,a=2", "=3"] {
             assert!(bad.parse::<Routes>().is_err(), "{bad}");
         }
     }

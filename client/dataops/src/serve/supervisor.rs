@@ -47,7 +47,7 @@ pub(super) struct Id {
 #[derive(Clone, Copy)]
 pub(super) enum Target {
     Version(Id),
-    /// The path, which was created at this time, lacks the alias.
+    /// The path, which was created at this time, has no version for the route.
     Missing(Timestamp),
     /// The cluster does not say.
     Unknown,

@@ -65,7 +65,7 @@ pub struct Version {
     pub stage: Stage,
 }
 
-/// MLflow's older way to mark a version. Unlike an alias, it moves no endpoint and cannot be protected.
+/// MLflow's older way to mark a version. Unlike an alias, it cannot be protected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Stage {
@@ -102,6 +102,11 @@ impl Stage {
             Stage::Production => "Production",
             Stage::Archived => "Archived",
         }
+    }
+
+    /// The stage of a version with these annotations.
+    pub(crate) fn after(annotations: &[Annotation]) -> Stage {
+        annotations.iter().rev().find_map(|each| each.stage.as_ref()?.parse::<Stage>().ok()).unwrap_or(Stage::None)
     }
 }
 
@@ -157,15 +162,14 @@ impl Version {
             updated_ms: registration.time_ms,
             description: info.message.clone(),
             tags: plain.chain(registration.labels.clone()).collect(),
-            stage: Stage::None,
+            stage: Stage::after(&details.annotations),
             registration,
             details,
         };
 
-        for Annotation { time, labels, description, stage, .. } in &version.details.annotations {
+        for Annotation { time, labels, description, .. } in &version.details.annotations {
             version.updated_ms = version.updated_ms.max(time_ms(time));
             version.description = description.clone().unwrap_or(version.description);
-            version.stage = stage.as_ref().and_then(|stage| stage.parse().ok()).unwrap_or(version.stage);
             for (key, value) in labels {
                 match value {
                     Some(value) => version.tags.insert(key.clone(), value.clone()),
@@ -311,9 +315,22 @@ impl Tracking {
         if archives_others && !matches!(stage, Stage::Staging | Stage::Production) {
             return Err(Error::Invalid("only a move to Staging or Production can archive other versions".into()));
         }
+
+        // Detached, so that a caller that hangs up does not leave half of a transition.
+        let store = self.clone();
+        let name = name.to_owned();
+        let work = move || async move { store.transition(&name, number, stage, archives_others).await };
+        detached(move || work().boxed_local()).await
+    }
+
+    /// The version enters the stage before the others leave it, so a crash never leaves the stage empty.
+    async fn transition(&self, name: &str, number: u64, stage: Stage, archives_others: bool) -> Result<Version> {
+        // Concurrent promotions would archive each other.
+        let ledger = self.registered(name).await?;
+        let _lock = ledger.lock().await?;
+
         if archives_others {
             // A version that is closed to this user may be in that stage, and would stay there.
-            let ledger = self.registered(name).await?;
             for other in ledger.versions().await? {
                 optional(ledger.read_release(other, Vec::new()).await)?;
             }
