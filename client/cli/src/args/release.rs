@@ -157,6 +157,7 @@ Examples:
   weft model alias /models/churn champion 7
   weft model alias /models/churn champion 8 --expect 7       unless somebody else has moved it
   weft model alias /models/churn challenger --remove")]
+    #[command(visible_alias = "promote")]
     Alias {
         /// A path in the cluster
         path: String,

@@ -70,7 +70,7 @@ fn routes_share_requests_by_weight_and_keep_a_caller_on_one_arm() {
     let cluster = Cluster::start(1);
     let shell = &cluster.shell();
     publish(shell, "/m", 2);
-    shell.run("weft model alias /m challenger latest");
+    shell.run("weft model promote /m challenger latest");
     let endpoint = Endpoint::start(shell, "/m", &format!("--route champion=90,challenger=10 {COMMAND}"));
     endpoint.assert_90_to_10(ECHO);
     let arms =
