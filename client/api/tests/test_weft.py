@@ -519,7 +519,8 @@ def test_a_multipart_upload_is_refused_in_the_words_that_clients_know(ours):
     assert reply.json()["message"] == "Multipart upload is not supported for the current artifact repository"
 
 
-def test_a_score_that_misses_its_model_is_reported(ada, ours, client, experiment, run):
+def test_a_score_that_misses_its_model_is_reported(ada, ours, client, experiment):
+    run = ada.post("runs/create", experiment_id=experiment)["run"]["info"]["run_id"]
     model = client.create_logged_model(experiment).model_id
     score = {"run_id": run, "key": "auc", "value": 0.9, "timestamp": 1, "model_id": model}
     ada.post("runs/log-metric", **score)

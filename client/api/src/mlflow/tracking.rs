@@ -70,7 +70,7 @@ pub(super) fn runs<'a>(
             }
             "delete" | "restore" => store.set_run_deleted(id()?, action == "delete").await?,
             "log-batch" | "log-metric" | "log-parameter" | "set-tag" => {
-                store.log(id()?, batch(action, &fields)?).await?
+                store.log_truncated(id()?, batch(action, &fields)?).await?
             }
             "delete-tag" => store.untag_run(id()?, &fields.required("key")?).await?,
             "log-inputs" => {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::filter::{Attribute, Entity, Key, Schema, Value};
-use super::names::check_key;
+use super::names::{check_key, check_pairs};
 use super::search::Searchable;
 use super::{Dataset, Metric, Pairs, Point, RunId, footprint};
 use crate::error::{Error, Result};
@@ -155,11 +155,11 @@ impl Batch {
                 return Err(Error::Invalid(format!("the metric {key} has a negative timestamp")));
             }
         }
-        self.params.keys().try_for_each(|key| check_key("parameter", key))?;
-        self.tags.keys().try_for_each(|key| check_key("tag", key))
+        check_pairs("parameter", &self.params, MAX_PARAM_CHARS)?;
+        check_pairs("tag", &self.tags, MAX_TAG_CHARS)
     }
 
-    /// Truncates long values, as MLflow's server does: an error would end the job. Returns a warning for each.
+    /// Truncates long values, and returns a warning for each.
     pub(super) fn truncate(&mut self) -> Vec<String> {
         let mut warnings = truncate_values("parameter", &mut self.params, MAX_PARAM_CHARS);
         warnings.extend(truncate_values("tag", &mut self.tags, MAX_TAG_CHARS));

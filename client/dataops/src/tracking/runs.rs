@@ -60,12 +60,10 @@ impl Tracking {
         Ok(Run { is_deleted: run.is_deleted || active.is_none(), ..run })
     }
 
-    /// Adds to a run, durably. If a parameter would change, nothing is added. Long values are truncated, and the
-    /// run's tag `weft.warning` says so. If a logged model refuses its points, the call fails, and the run keeps them.
+    /// Adds to a run, durably. If a parameter would change, nothing is added. If a logged model refuses its points, the
+    /// call fails, and the run keeps them.
     pub async fn log(&self, id: RunId, mut batch: Batch) -> Result<()> {
         batch.check()?;
-        let warnings = batch.truncate();
-
         let dir = self.writable_run(id).await?;
         if !batch.params.is_empty() || !batch.tags.is_empty() {
             let add = |run: &mut Run| {
@@ -73,9 +71,6 @@ impl Tracking {
                 add_params(&mut run.params, &batch.params)
             };
             update(&dir, id, &add).await?;
-        }
-        if !warnings.is_empty() {
-            warn(&dir, id, &warnings.join("\n")).await?;
         }
 
         if batch.metrics.is_empty() {
@@ -97,6 +92,18 @@ impl Tracking {
             result = result.and(logged);
         }
         result
+    }
+
+    /// As [`Tracking::log`], but truncates long values as MLflow's server does, since an error would end the job. The
+    /// run's tag `weft.warning` names them.
+    pub async fn log_truncated(&self, id: RunId, mut batch: Batch) -> Result<()> {
+        let warnings = batch.truncate();
+        Box::pin(self.log(id, batch)).await?;
+
+        if warnings.is_empty() {
+            return Ok(());
+        }
+        warn(&self.writable_run(id).await?, id, &warnings.join("\n")).await
     }
 
     /// Sets those of the status, the end and the name that are given. The result lacks recent metrics.
