@@ -125,6 +125,11 @@ fn is_untrusted(error: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 impl Reply {
+    /// Whether the server, or a proxy before it, is failing or busy.
+    pub(crate) fn is_transient(&self) -> bool {
+        self.status.is_server_error() || self.status == StatusCode::TOO_MANY_REQUESTS
+    }
+
     /// The body of a successful reply.
     pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T> {
         if !self.status.is_success() {

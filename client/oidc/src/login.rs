@@ -9,7 +9,8 @@ use std::time::Duration;
 use openidconnect::url::Url;
 use reqwest::StatusCode;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
 use tokio::time::Instant;
 use weft_client::sign_in::Certificate;
 
@@ -27,20 +28,31 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval of polls that RFC 8628 prescribes, and its increase.
 const INTERVAL_S: u64 = 5;
 const MAX_WAIT_S: u64 = 3600;
-/// How many polls in a row may fail, as they do while a gateway restarts.
-const MAX_FAILURES: u32 = 3;
+/// How long polls may keep failing, as they do while a gateway restarts.
+const MAX_OUTAGE: Duration = Duration::from_secs(90);
 
 /// The beginning of a device flow, as in RFC 8628.
 #[derive(Clone, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DeviceCode {
-    device_code: String,
+    pub(crate) device_code: String,
     user_code: String,
     #[serde(alias = "verification_url")]
     verification_uri: String,
     verification_uri_complete: Option<String>,
+    #[serde(deserialize_with = "maybe_quoted")]
     expires_in: u64,
+    #[serde(default, deserialize_with = "maybe_quoted")]
     interval: Option<u64>,
+}
+
+/// Some providers send numbers as strings.
+fn maybe_quoted<'de, D: Deserializer<'de>, T: DeserializeOwned>(deserializer: D) -> Result<T, D::Error> {
+    let parsed = match Value::deserialize(deserializer)? {
+        Value::String(text) => serde_json::from_str(&text),
+        value => serde_json::from_value(value),
+    };
+    parsed.map_err(serde::de::Error::custom)
 }
 
 impl DeviceCode {
@@ -159,23 +171,28 @@ impl Gateway {
 
         let deadline = Instant::now() + Duration::from_secs(code.expires_in.min(MAX_WAIT_S));
         let mut interval_s = code.interval.unwrap_or(INTERVAL_S).clamp(1, MAX_WAIT_S);
-        let mut failures = 0;
+        let mut answered = Instant::now();
+        let mut is_busy = false;
 
         while Instant::now() < deadline {
             tokio::time::sleep(Duration::from_secs(interval_s)).await;
             let progress = self.post(POLL, poll.clone()).await;
-            failures = if progress.is_ok() { 0 } else { failures + 1 };
+            is_busy = !matches!(progress, Ok(Progress::Pending));
+            if progress.is_ok() {
+                answered = Instant::now();
+            }
 
             match progress {
                 Ok(Progress::Pending) => {}
                 Ok(Progress::SlowDown) => interval_s += INTERVAL_S,
                 Ok(Progress::Done(admission)) => return Ok(*admission),
-                Err(Error::Unavailable { .. }) if failures < MAX_FAILURES => {}
+                Err(Error::Unavailable { .. }) if answered.elapsed() < MAX_OUTAGE => {}
                 Err(error) => return Err(error),
             }
         }
 
-        Err(Error::Denied("the code has expired: run `weft login` again".into()))
+        let cause = if is_busy { " while the identity provider or the gateway was down or busy" } else { "" };
+        Err(Error::Denied(format!("the code has expired{cause}: run `weft login` again")))
     }
 
     async fn post<T: DeserializeOwned>(&self, route: &str, body: String) -> Result<T> {
@@ -188,6 +205,7 @@ impl Gateway {
 
         let why = match reply.status {
             StatusCode::MISDIRECTED_REQUEST => "does not know that host name: start its gateway with --ui-host NAME",
+            StatusCode::TOO_MANY_REQUESTS => return reply.json(),
             status if status.is_redirection() || status.is_client_error() => {
                 "is not a console that offers `weft login`: give the address of `weft gateway --ui`"
             }

@@ -47,6 +47,8 @@ pub struct Mapping {
     pub required: Vec<String>,
     /// How long a sign-in lasts.
     pub lifetime: Duration,
+    /// The claim that identifies a person, if it is not `sub`.
+    pub subject_claim: Option<String>,
 }
 
 /// `VALUE=NAME`: a value of a claim, and the group, role or tenant that it gives.
@@ -96,6 +98,7 @@ impl Default for Mapping {
             default_tenant: None,
             required: Vec::new(),
             lifetime: Duration::from_secs(12 * 3600),
+            subject_claim: None,
         }
     }
 }
@@ -109,12 +112,17 @@ impl Mapping {
             (self.tenant_claim(), !self.tenants.is_empty()),
         ];
         let lists = lists.into_iter().filter(|(_, is_used)| *is_used).map(|(claim, _)| claim);
-        lists.chain(self.uid_claim.as_deref()).chain(self.gid_claim.as_deref())
+        lists.chain(self.uid_claim.as_deref()).chain(self.gid_claim.as_deref()).chain(self.subject_claim.as_deref())
     }
 
     /// Whether the mapping could use a claim that these lack.
     pub(crate) fn wants_more_than(&self, claims: &Claims) -> bool {
-        self.deciding_claims().chain([self.name_claim.as_str()]).any(|claim| find(claims, claim).is_none())
+        self.needs_more_than(claims) || find(claims, &self.name_claim).is_none()
+    }
+
+    /// Whether these lack a claim that decides rights or ids.
+    pub(crate) fn needs_more_than(&self, claims: &Claims) -> bool {
+        self.deciding_claims().any(|claim| find(claims, claim).is_none())
     }
 
     /// The claims that name a person and decide their rights, for an operator.
@@ -125,7 +133,8 @@ impl Mapping {
     }
 
     pub(crate) fn apply(&self, issuer: &str, claims: &Claims) -> Result<SignIn> {
-        let subject = text(claims, "sub").ok_or_else(|| Error::Token("it has no subject".into()))?;
+        let claim = self.subject_claim.as_deref().unwrap_or("sub");
+        let subject = text(claims, claim).ok_or_else(|| Error::Token(format!("it has no subject in `{claim}`")))?;
         let groups = values(claims, &self.groups_claim);
 
         self.check_complete(claims)?;
@@ -335,6 +344,15 @@ mod tests {
         assert_eq!(name(json!({ "preferred_username": "Ada@corp.example" })), name(json!({ "email": "ada@x" })));
         assert_ne!(name(json!({ "name": "Ada" })), name(json!({ "name": "Ada", "sub": "2" })));
         assert!(name(json!({ "name": "Zoë O'Neil / Risk" })).starts_with("zoe.o.neil.risk-"));
+    }
+
+    #[test]
+    fn another_claim_can_identify_a_person() {
+        let mapping = Mapping { subject_claim: Some("oid".into()), ..Mapping::default() };
+        let [first, second] = ["a", "b"].map(|sub| apply(&mapping, json!({ "sub": sub, "oid": "7" })).unwrap());
+        assert_eq!(first.subject, "7");
+        assert_eq!(first.uid_seed, second.uid_seed);
+        assert!(apply(&mapping, json!({})).unwrap_err().contains("`oid`"));
     }
 
     proptest! {

@@ -2,20 +2,23 @@
 //!
 //! Neither keeps state here, so a flow may begin at one gateway and end at another.
 
+mod client_auth;
 mod discovery;
+#[cfg(test)]
+mod tests;
 
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use openidconnect::core::{CoreAuthenticationFlow, CoreClient};
-use openidconnect::url::{Url, form_urlencoded};
+use openidconnect::url::Url;
 use openidconnect::{AuthUrl, ClientId, CsrfToken, Nonce, PkceCodeChallenge, RedirectUrl, Scope};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use weft_client::sign_in::SignIn;
 
+use self::client_auth::Step;
 use self::discovery::{Discovered, Discovery};
 use crate::error::{Error, Result, quoted};
 use crate::http::{Http, parse_url};
@@ -27,6 +30,8 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 /// Anyone who reaches the gateway can cause a request to the provider.
 const MAX_REQUESTS: usize = 32;
 const DEVICE_GRANT: &str = "urn:ietf:params:oauth:grant-type:device_code";
+/// Joins the PKCE verifier to the provider's device code, so that the command keeps both.
+const VERIFIER_MARK: &str = " pkce=";
 
 /// The settings of a provider.
 #[derive(Clone, Default)]
@@ -38,6 +43,8 @@ pub struct Config {
     pub client_id: String,
     /// `None` for a public client.
     pub client_secret: Option<String>,
+    /// Whether to use `client_secret_post` without trying `client_secret_basic` first.
+    pub has_secret_in_body: bool,
     /// A file with further CAs to trust, in PEM.
     pub ca: Option<PathBuf>,
     /// Scopes to ask for, beside `openid`, and those of `profile`, `email` and the mapped claims that it offers.
@@ -84,7 +91,7 @@ pub struct Callback {
 pub enum DevicePoll {
     /// The person has not finished.
     Pending,
-    /// As `Pending`, and the provider wants to be asked less often.
+    /// As `Pending`, and the provider is unavailable or wants to be asked less often.
     SlowDown,
     /// The person has signed in.
     Done(Box<SignIn>),
@@ -185,7 +192,7 @@ impl Provider {
             ("redirect_uri", &attempt.redirect),
             ("code_verifier", &attempt.verifier),
         ];
-        let tokens = self.post(&known, &known.token, &form).await??;
+        let tokens = self.post(&known, Step::RedeemCode, &known.token, &form).await??;
         self.identify(&known, tokens, Some(&attempt.nonce)).await
     }
 
@@ -200,7 +207,13 @@ impl Provider {
         })?;
 
         let scope = format!("openid {}", self.scopes(&known).join(" "));
-        Ok(self.post(&known, url, &[("scope", scope.trim_end())]).await??)
+        let (challenge, verifier) = PkceCodeChallenge::new_random_sha256();
+        let form =
+            [("scope", scope.trim_end()), ("code_challenge", challenge.as_str()), ("code_challenge_method", "S256")];
+
+        let mut code = self.post::<DeviceCode>(&known, Step::BeginDevice, url, &form).await??;
+        code.device_code = format!("{}{VERIFIER_MARK}{}", code.device_code, verifier.secret());
+        Ok(code)
     }
 
     /// Asks once whether the person has finished a device flow.
@@ -208,11 +221,27 @@ impl Provider {
     /// # Errors
     /// Any [`Error`].
     pub async fn poll_device(&self, device_code: &str) -> Result<DevicePoll> {
-        let known = self.discovery.get(&self.http).await?;
-        match self.post(&known, &known.token, &[("grant_type", DEVICE_GRANT), ("device_code", device_code)]).await? {
+        let mut form = vec![("grant_type", DEVICE_GRANT)];
+        match device_code.rsplit_once(VERIFIER_MARK) {
+            Some((code, verifier)) => form.extend([("device_code", code), ("code_verifier", verifier)]),
+            None => form.push(("device_code", device_code)),
+        }
+
+        let known = match self.discovery.get(&self.http).await {
+            Ok(known) => known,
+            Err(error) => return back_off(error),
+        };
+        let answer = match self.post::<Tokens>(&known, Step::PollDevice, &known.token, &form).await {
+            Ok(answer) => answer,
+            Err(error) => return back_off(error),
+        };
+
+        match answer {
             Ok(tokens) => Ok(DevicePoll::Done(Box::new(self.identify(&known, tokens, None).await?))),
             Err(objection) if objection.error == "authorization_pending" => Ok(DevicePoll::Pending),
-            Err(objection) if objection.error == "slow_down" => Ok(DevicePoll::SlowDown),
+            Err(objection) if matches!(objection.error.as_str(), "slow_down" | "temporarily_unavailable") => {
+                Ok(DevicePoll::SlowDown)
+            }
             Err(objection) => Err(objection.into()),
         }
     }
@@ -229,40 +258,6 @@ impl Provider {
         all.sort();
         all.dedup();
         all
-    }
-
-    /// Posts a form as this client.
-    async fn post<T: DeserializeOwned>(
-        &self,
-        known: &Discovered,
-        url: &Url,
-        fields: &[(&str, &str)],
-    ) -> Result<Result<T, Objection>> {
-        let Ok(_permit) = self.requests.try_acquire() else {
-            return Err(Error::Unavailable {
-                url: url.to_string(),
-                why: "too many sign-ins are waiting for it".into(),
-            });
-        };
-
-        let Config { client_id, client_secret, .. } = &self.config;
-        let in_form = client_secret.as_deref().filter(|_| !known.takes_basic_auth);
-        let credentials = [("client_id", Some(client_id.as_str())), ("client_secret", in_form)];
-        let credentials = credentials.into_iter().filter_map(|(name, value)| Some((name, value?)));
-        let body =
-            form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).extend_pairs(credentials).finish();
-
-        let mut request = self.http.post(url, "application/x-www-form-urlencoded", body);
-        if let Some(secret) = client_secret.as_ref().filter(|_| known.takes_basic_auth) {
-            let encoded = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
-            request = request.basic_auth(encoded(client_id), Some(encoded(secret)));
-        }
-
-        let reply = self.http.send(request).await?;
-        match serde_json::from_slice(&reply.body) {
-            Ok(objection) if !reply.status.is_server_error() => Ok(Err(objection)),
-            _ => reply.json().map(Ok),
-        }
     }
 
     async fn identify(&self, known: &Discovered, tokens: Tokens, nonce: Option<&str>) -> Result<SignIn> {
@@ -283,12 +278,18 @@ impl Provider {
         if let Some((url, access_token)) = known.user_info.as_ref().zip(tokens.access_token)
             && mapping.wants_more_than(&claims)
         {
-            let more: Claims = self.http.send(self.http.get(url).bearer_auth(access_token)).await?.json()?;
-            if more.get("sub") != claims.get("sub") {
-                return Err(Error::Token("the UserInfo endpoint describes another person".into()));
-            }
-            for (name, value) in more {
-                claims.entry(name).or_insert(value);
+            let reply = self.http.send(self.http.get(url).bearer_auth(access_token)).await;
+            match reply.and_then(|reply| reply.json::<Claims>()) {
+                Ok(more) if more.get("sub") != claims.get("sub") => {
+                    return Err(Error::Token("the UserInfo endpoint describes another person".into()));
+                }
+                Ok(more) => {
+                    for (name, value) in more {
+                        claims.entry(name).or_insert(value);
+                    }
+                }
+                Err(error) if mapping.needs_more_than(&claims) => return Err(error),
+                Err(error) => tracing::warn!(%error, "a sign-in goes on without the name from UserInfo"),
             }
         }
 
@@ -296,6 +297,15 @@ impl Provider {
             tracing::warn!(claims = mapping.describe(&claims), "the mapping does not admit a person");
         })
     }
+}
+
+/// A device code stays valid through an outage of the provider, so the login goes on (RFC 8628, section 3.5).
+fn back_off(error: Error) -> Result<DevicePoll> {
+    if !matches!(error, Error::Unavailable { .. }) {
+        return Err(error);
+    }
+    tracing::warn!(%error, "a poll of the identity provider failed, and will be repeated");
+    Ok(DevicePoll::SlowDown)
 }
 
 impl fmt::Debug for Provider {

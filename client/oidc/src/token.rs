@@ -1,9 +1,12 @@
 //! Verifies an ID token.
 
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use openidconnect::core::{CoreIdToken, CoreIdTokenVerifier, CoreJsonWebKeySet, CoreJwsSigningAlgorithm as Algorithm};
-use openidconnect::{ClaimsVerificationError, ClientId, IssuerUrl, Nonce};
+use openidconnect::{ClientId, IssuerUrl, JsonWebKey, Nonce, SignatureVerificationError};
+use serde_json::Value;
 
 use crate::error::{Error, causes};
 use crate::mapping::Claims;
@@ -20,6 +23,11 @@ const ALGORITHMS: [Algorithm; 9] = [
     Algorithm::EcdsaP384Sha384,
     Algorithm::EdDsa,
 ];
+
+/// The library refuses a token in which any standard claim has an unusual type, so it is shown only these.
+const CHECKED_CLAIMS: [&str; 7] = ["iss", "sub", "aud", "azp", "exp", "iat", "nonce"];
+/// How far the provider's clock may be ahead.
+const MAX_SKEW: Duration = Duration::from_secs(300);
 
 /// What a token must say.
 pub(crate) struct Expected<'a> {
@@ -43,43 +51,75 @@ impl From<Rejection> for Error {
     }
 }
 
-/// Checks signature, algorithm, issuer, audience, expiry and nonce. Returns all claims.
+/// Checks signature, algorithm, issuer, audience, validity period and nonce. Returns all claims.
 pub(crate) fn verify(text: &str, keys: &CoreJsonWebKeySet, expected: &Expected<'_>) -> Result<Claims, Rejection> {
     let refuse = |why| Rejection { is_signature: false, why };
-    let token: CoreIdToken = text.parse().map_err(|error| refuse(format!("it is malformed: {}", causes(&error))))?;
+    let malformed = || refuse("it is malformed".to_string());
+    let (signed, signature) = text.rsplit_once('.').ok_or_else(malformed)?;
+    let (header, payload) = signed.split_once('.').ok_or_else(malformed)?;
+    let decode = |part: &str| URL_SAFE_NO_PAD.decode(part.trim_end_matches('=')).map_err(|_| malformed());
+    let claims: Claims = serde_json::from_slice(&decode(payload)?).map_err(|_| malformed())?;
+
+    let mut checked = claims.clone();
+    checked.retain(|name, _| CHECKED_CLAIMS.contains(&name.as_str()));
+    let reduced = format!("{header}.{}.", URL_SAFE_NO_PAD.encode(Value::Object(checked).to_string()));
+    let token: CoreIdToken = reduced.parse().map_err(|error| refuse(format!("it is malformed: {}", causes(&error))))?;
 
     let client = ClientId::new(expected.client_id.into());
     let verifier = CoreIdTokenVerifier::new_public_client(client.clone(), expected.issuer.clone(), keys.clone())
-        .set_allowed_algs(ALGORITHMS)
         .set_other_audience_verifier_fn(|_| true);
+
+    // The signature covers the original text, and not the reduced token.
+    check_signature(&token, &verifier, signed, &decode(signature)?).map_err(|error| Rejection {
+        is_signature: true,
+        why: format!("Signature verification failed: {}", causes(&error)),
+    })?;
+    let verifier = verifier.insecure_disable_signature_check();
 
     let verified = match expected.nonce {
         Some(nonce) => token.claims(&verifier, &Nonce::new(nonce.into())),
         None => token.claims(&verifier, |_: Option<&Nonce>| Ok(())),
     };
-    let verified = verified.map_err(|error| Rejection {
-        is_signature: matches!(error, ClaimsVerificationError::SignatureVerification(_)),
-        why: causes(&error),
-    })?;
+    let verified = verified.map_err(|error| refuse(causes(&error)))?;
 
     // A token for several audiences must have been issued to this one.
     if verified.authorized_party().map_or(verified.audiences().len() > 1, |party| *party != client) {
         return Err(refuse("it names this client as an audience, but was issued to another".into()));
     }
 
-    payload(text).ok_or_else(|| refuse("its claims are malformed".into()))
+    if is_premature(&claims) {
+        return Err(refuse("it is not valid yet: compare the clocks of the gateway and the provider".into()));
+    }
+    Ok(claims)
 }
 
-fn payload(token: &str) -> Option<Claims> {
-    let encoded = token.split('.').nth(1)?.trim_end_matches('=');
-    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()
+fn check_signature(
+    token: &CoreIdToken,
+    verifier: &CoreIdTokenVerifier<'_>,
+    signed: &str,
+    signature: &[u8],
+) -> Result<(), SignatureVerificationError> {
+    let algorithm = token.signing_alg()?;
+    if !ALGORITHMS.contains(algorithm) {
+        return Err(SignatureVerificationError::DisallowedAlg(format!("{algorithm:?}")));
+    }
+    token.signing_key(verifier)?.verify_signature(algorithm, signed.as_bytes(), signature)
+}
+
+fn is_premature(claims: &Claims) -> bool {
+    let Ok(latest) = (SystemTime::now() + MAX_SKEW).duration_since(UNIX_EPOCH) else { return true };
+    let is_later = |seconds: f64| seconds > latest.as_secs_f64();
+    match claims.get("nbf") {
+        Some(Value::String(text)) => text.parse::<f64>().is_ok_and(is_later),
+        other => other.and_then(Value::as_f64).is_some_and(is_later),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use ring::hmac;
     use ring::signature::{Ed25519KeyPair, KeyPair};
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 
@@ -114,6 +154,7 @@ mod tests {
     fn a_valid_token_gives_all_its_claims() {
         assert_eq!(check(&signed_by(1, json!({}))).unwrap()["groups"], json!(["risk"]));
         check(&signed_by(1, json!({ "aud": ["weft", "project"], "azp": "weft" }))).unwrap();
+        check(&signed_by(1, json!({ "amr": "pwd", "address": "Oslo", "email": ["a@x"], "nbf": 1 }))).unwrap();
     }
 
     #[test]
@@ -124,6 +165,7 @@ mod tests {
             (json!({ "aud": ["weft", "other"] }), "audience"),
             (json!({ "azp": "other" }), "audience"),
             (json!({ "exp": 1_700_000_000 }), "expired"),
+            (json!({ "nbf": 31_000_000_000u64 }), "not valid yet"),
             (json!({ "nonce": "m" }), "nonce"),
             (json!({ "nonce": null }), "nonce"),
             (json!({ "sub": null }), "malformed"),
@@ -136,7 +178,10 @@ mod tests {
     #[test]
     fn only_the_providers_signature_counts() {
         let secret = hmac::Key::new(hmac::HMAC_SHA256, key(1).public_key().as_ref());
+        let valid = signed_by(1, json!({}));
+        let signature = URL_SAFE_NO_PAD.decode(valid.rsplit('.').next().unwrap()).unwrap();
         for forged in [
+            token("EdDSA", json!({ "groups": ["admin"] }), |_| signature.clone()),
             signed_by(2, json!({})),
             token("none", json!({}), |_| Vec::new()),
             token("HS256", json!({}), |text| hmac::sign(&secret, text).as_ref().to_vec()),

@@ -30,6 +30,9 @@ pub(crate) struct OidcArgs {
     /// A file with its secret there. A public client has none
     #[arg(long, value_name = "FILE")]
     oidc_client_secret_file: Option<PathBuf>,
+    /// Send the secret as client_secret_post, without trying client_secret_basic first
+    #[arg(long)]
+    oidc_secret_in_body: bool,
     /// The certificate of a private CA that signed the provider's, in PEM
     #[arg(long, value_name = "FILE")]
     oidc_ca_cert: Option<PathBuf>,
@@ -63,6 +66,9 @@ pub(crate) struct OidcArgs {
     /// The tenant claim [default: the groups claim]
     #[arg(long, value_name = "CLAIM")]
     oidc_tenant_claim: Option<String>,
+    /// The claim that identifies a person, such as Entra's oid. Changing it makes everyone a new user [default: sub]
+    #[arg(long, value_name = "CLAIM")]
+    oidc_subject_claim: Option<String>,
     /// The claim from which a new user's name is made [default: preferred_username]
     #[arg(long, value_name = "CLAIM")]
     oidc_name_claim: Option<String>,
@@ -104,6 +110,7 @@ impl OidcArgs {
         config.issuer = issuer.to_string();
         config.client_id = client_id.trim().into();
         config.client_secret = self.secret()?;
+        config.has_secret_in_body = self.oidc_secret_in_body;
         config.ca.clone_from(&self.oidc_ca_cert);
         config.scopes.clone_from(&self.oidc_scope);
         config.mapping = self.mapping();
@@ -123,6 +130,7 @@ impl OidcArgs {
     fn mapping(&self) -> Mapping {
         let mut mapping = Mapping::default();
         mapping.name_claim = self.oidc_name_claim.clone().unwrap_or(mapping.name_claim);
+        mapping.subject_claim.clone_from(&self.oidc_subject_claim);
         mapping.has_plain_names = self.oidc_plain_names;
         mapping.groups_claim = self.oidc_groups_claim.clone().unwrap_or(mapping.groups_claim);
         mapping.roles_claim.clone_from(&self.oidc_roles_claim);

@@ -107,7 +107,7 @@ impl Discovery {
     async fn fetch(&self, http: &Http) -> Result<Discovered> {
         let url = parse_url(&format!("{}{SUFFIX}", self.issuer))?;
         let reply = http.send(http.get(&url)).await?;
-        let metadata: Metadata = reply.json().map_err(|error| match reply.status.is_server_error() {
+        let metadata: Metadata = reply.json().map_err(|error| match reply.is_transient() {
             true => error,
             false => Error::Config(format!("{error}: check the gateway's issuer")),
         })?;
