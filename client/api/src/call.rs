@@ -10,19 +10,16 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Body as _, Incoming};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 use weft_listener::{Body, BoxError};
 
 use crate::error::{Cause, Result};
+use crate::memory::{Memory, Share};
 
 pub(crate) const MAX_JSON_BYTES: usize = 4 << 20;
-/// Such a body waits for no other. The number of connections bounds them.
-const SMALL_BYTES: usize = 32 << 10;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// In bytes.
-static MEMORY: Semaphore = Semaphore::const_new(64 << 20);
+static MEMORY: Memory = Memory::new();
 
 pub(crate) struct Call {
     pub(crate) head: Parts,
@@ -41,7 +38,7 @@ pub(crate) struct Call {
 /// A part of a body, and its share of the memory.
 pub(crate) struct Piece {
     pub(crate) bytes: Bytes,
-    _memory: Option<SemaphorePermit<'static>>,
+    _memory: Share,
 }
 
 impl Call {
@@ -70,15 +67,30 @@ impl Call {
         matches!(self.argument(name).as_str(), "1" | "true" | "True")
     }
 
-    /// The next `len` bytes of the body; fewer only at its end.
+    /// The next `len` bytes of the body; fewer if they come slowly while memory is scarce, and none only at its end.
     pub(crate) async fn piece(&mut self, len: usize) -> Result<Piece> {
+        self.read(len, true).await
+    }
+
+    async fn read(&mut self, len: usize, may_be_short: bool) -> Result<Piece> {
         let left = self.body.size_hint().exact().map(|left| left.saturating_add(self.unread.len() as u64));
         let expected = left.map_or(len, |left| left.min(len as u64) as usize);
-        let memory = if expected > SMALL_BYTES { MEMORY.acquire_many(expected as u32).await.ok() } else { None };
+        let mut memory = MEMORY.share(expected);
 
-        let mut bytes = BytesMut::with_capacity(expected);
-        while bytes.len() < len && self.fill().await? {
-            bytes.extend_from_slice(&self.unread.split_to(self.unread.len().min(len - bytes.len())));
+        let mut bytes = BytesMut::new();
+        while bytes.len() < len {
+            let has_more = tokio::select! {
+                biased;
+                has_more = self.fill() => has_more?,
+                () = memory.recalled(), if may_be_short => false,
+            };
+            if !has_more {
+                break;
+            }
+
+            let arrived = self.unread.len().min(len - bytes.len());
+            memory.grow_to(bytes.len() + arrived).await;
+            bytes.extend_from_slice(&self.unread.split_to(arrived));
         }
         Ok(Piece { bytes: bytes.freeze(), _memory: memory })
     }
@@ -89,7 +101,7 @@ impl Call {
             return Err(too_large());
         }
 
-        let piece = self.piece(limit).await?;
+        let piece = self.read(limit, false).await?;
         if self.fill().await? { Err(too_large()) } else { Ok(piece) }
     }
 

@@ -5,6 +5,7 @@
 mod call;
 mod error;
 mod hub;
+mod memory;
 mod mlflow;
 mod server;
 mod transfer;

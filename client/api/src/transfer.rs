@@ -33,9 +33,11 @@ pub(crate) async fn receive(
     inspect: &mut (dyn FnMut(&[u8]) + Send),
 ) -> Result<u64> {
     let mut size = 0;
-    let pieces = stream::try_unfold(call, |call| async move {
-        let piece = call.piece(UPLOAD_PIECE_BYTES).await?;
-        Ok::<_, Error>((!piece.bytes.is_empty()).then_some((piece, call)))
+    let pieces = stream::try_unfold((call, 0usize), |(call, in_chunk)| async move {
+        // After a short piece, the next one ends at the chunk's boundary.
+        let piece = call.piece(UPLOAD_PIECE_BYTES - in_chunk).await?;
+        let in_chunk = (in_chunk + piece.bytes.len()) % UPLOAD_PIECE_BYTES;
+        Ok::<_, Error>((!piece.bytes.is_empty()).then_some((piece, (call, in_chunk))))
     });
 
     // A piece keeps its share of the memory until it is stored.
