@@ -35,6 +35,12 @@ pub struct Options {
     pub mlflow_redirect: bool,
     /// How to connect as a user; see [`client_options`].
     pub connect: ConnectOptions,
+    /// The gateway's URL behind a proxy, without a final slash. `None` takes it from each request.
+    pub url: Option<String>,
+    /// The same for the console. It takes the place of `console_port`.
+    pub console_url: Option<String>,
+    /// The limits of the listener.
+    pub limits: Limits,
 }
 
 impl Options {
@@ -48,6 +54,9 @@ impl Options {
             console_port: None,
             mlflow_redirect: false,
             connect,
+            url: None,
+            console_url: None,
+            limits: Limits::default(),
         }
     }
 }
@@ -63,7 +72,7 @@ pub fn client_options(options: ConnectOptions) -> ConnectOptions {
 /// Both connections have the gateway's identity. `fs` looks up access keys. `own` removes expired uploads, also under
 /// a policy if it [acts as a gateway](weft_client::Client::act_as_gateway).
 pub async fn serve(fs: Fs, own: Fs, listener: TcpListener, options: Options, stop: impl Future<Output = ()>) {
-    let listener = Listener::new("api", listener, options.tls.clone(), Limits::default());
+    let listener = Listener::new("api", listener, options.tls.clone(), options.limits);
     // A gateway that has crossed the junctions of its roots does not recreate them if their volumes are deleted.
     for root in [&options.roots.experiments, &options.roots.models, &options.roots.datasets] {
         let top: std::path::PathBuf = std::path::Path::new(root).components().take(2).collect();

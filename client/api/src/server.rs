@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::uri::Authority;
-use http::{Request, Response, StatusCode, header};
+use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -67,8 +67,16 @@ impl Server {
         Ok((caller, id.trim().into()))
     }
 
+    /// The gateway's public URL: its scheme, and what follows `://`.
+    pub(crate) fn origin(&self, call: &Call) -> Result<(&str, String)> {
+        match self.options.url.as_deref().and_then(|url| url.split_once("://")) {
+            Some((scheme, rest)) => Ok((scheme, rest.to_string())),
+            None => self.requested_origin(call).map(|(scheme, host)| (scheme, host.to_string())),
+        }
+    }
+
     /// The scheme, and the host with its port, by which the client has reached this gateway.
-    pub(crate) fn origin(&self, call: &Call) -> Result<(&'static str, Authority)> {
+    fn requested_origin(&self, call: &Call) -> Result<(&'static str, Authority)> {
         let is_secure = self.options.tls.is_some() || call.header("x-forwarded-proto") == Some("https");
         let host = call.header("host").and_then(|host| host.parse().ok());
         Ok((if is_secure { "https" } else { "http" }, host.ok_or_else(|| Cause::Invalid.with("Host is missing"))?))
@@ -76,7 +84,11 @@ impl Server {
 
     /// MLflow's client prints links to `/mlflow/#/..`. The browser keeps the fragment, which the console reads.
     fn front_page(&self, call: &Call) -> Response<Body> {
-        let Some((port, (scheme, host))) = self.options.console_port.zip(self.origin(call).ok()) else {
+        let console = self.options.console_url.clone().or_else(|| {
+            let Ok((scheme, host)) = self.requested_origin(call) else { return None };
+            Some(format!("{scheme}://{}:{}", host.host(), self.options.console_port?))
+        });
+        let Some(Ok(location)) = console.map(|url| HeaderValue::try_from(format!("{url}/experiments"))) else {
             return text(
                 StatusCode::OK,
                 "Weft serves MLflow at /mlflow and the Hub at /hub. Its console shows the runs.",
@@ -84,8 +96,7 @@ impl Server {
         };
 
         let mut response = text(StatusCode::SEE_OTHER, "see the console");
-        let location = format!("{scheme}://{}:{port}/experiments", host.host());
-        response.headers_mut().insert(header::LOCATION, location.try_into().expect("a host is printable"));
+        response.headers_mut().insert(header::LOCATION, location);
         response
     }
 }

@@ -19,6 +19,7 @@ mod sign_in;
 mod sso;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
@@ -42,7 +43,7 @@ pub use crate::sso::CALLBACK;
 
 const MAX_FORM_BYTES: usize = 16 << 10;
 const CACHE_BYTES: usize = 64 << 20;
-/// For each address and minute: failed sign-ins with a key, and the beginnings and polls of `weft login`.
+/// For each address and minute: failed sign-ins with each key, and the beginnings and polls of `weft login`.
 const MAX_KEY_ATTEMPTS: u32 = 10;
 const MAX_LOGINS: u32 = 60;
 const MAX_POLLS: u32 = 1200;
@@ -83,6 +84,8 @@ pub struct Platform {
     pub url: Option<Url>,
     /// The identity provider, for a console that also takes keys.
     pub provider: Option<Arc<Provider>>,
+    /// How long a connection may be idle between requests. `None` is the listener's default.
+    pub idle_timeout: Option<Duration>,
 }
 
 /// What all requests share.

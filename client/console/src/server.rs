@@ -26,8 +26,7 @@ struct Server {
 /// Serves until `stop` completes, and then until the requests in flight are answered.
 pub(crate) async fn run(listener: TcpListener, app: &crate::App, router: Router, stop: impl Future<Output = ()>) {
     let mut limits = Limits::default();
-    limits.connections = 512;
-    limits.idle = Duration::from_secs(20);
+    limits.idle = app.platform.idle_timeout.unwrap_or(limits.idle);
     limits.drain = Duration::from_secs(5);
 
     let listener = Listener::new("console", listener, app.options.tls.clone(), limits);

@@ -17,7 +17,9 @@ pub(crate) const LIFETIME: Duration = Duration::from_secs(12 * 3600);
 const MAX_SESSIONS: usize = 10_000;
 const MAX_SESSIONS_PER_KEY: usize = 32;
 const ATTEMPT_WINDOW: Duration = Duration::from_secs(60);
-const MAX_ADDRESSES: usize = 10_000;
+const MAX_SOURCES: usize = 10_000;
+/// More than the id of any key has.
+const MAX_KEY_CHARS: usize = 64;
 
 /// 128 random bits, in hexadecimal.
 pub fn new_token() -> String {
@@ -101,11 +103,14 @@ fn csrf_token(id: &str) -> String {
     tag.as_ref().iter().take(16).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A limit on attempts for each address and minute.
+/// A network, and the id of the key that it tries, if any.
+type Source = (IpAddr, String);
+
+/// A limit on attempts for each source and minute.
 pub(crate) struct Attempts {
     limit: u32,
-    /// The attempts of each address, and the time of the first.
-    counts: Mutex<HashMap<IpAddr, (u32, Instant)>>,
+    /// The attempts of each source, and the time of the first.
+    counts: Mutex<HashMap<Source, (u32, Instant)>>,
 }
 
 impl Attempts {
@@ -115,21 +120,34 @@ impl Attempts {
 
     /// Counts an attempt before it is checked, so that parallel ones count too. Returns whether it may go on.
     pub(crate) fn admit(&self, from: IpAddr, now: Instant) -> bool {
+        self.admit_key(from, "", now)
+    }
+
+    /// Counts each key apart, because all users behind a proxy have one address.
+    pub(crate) fn admit_key(&self, from: IpAddr, key: &str, now: Instant) -> bool {
         let mut counts = self.counts.lock();
         counts.retain(|_, (_, first)| now - *first < ATTEMPT_WINDOW);
-        if counts.len() >= MAX_ADDRESSES {
-            return false;
+
+        // If a full table refused newcomers, invented keys would lock everyone out.
+        if counts.len() >= MAX_SOURCES
+            && let Some(least) = counts.iter().min_by_key(|(_, tries)| **tries).map(|(source, _)| source.clone())
+        {
+            counts.remove(&least);
         }
 
-        let (count, _) = counts.entry(network(from)).or_insert((0, now));
+        let (count, _) = counts.entry(source(from, key)).or_insert((0, now));
         *count = count.saturating_add(1);
         *count <= self.limit
     }
 
     /// Takes back an attempt that succeeded.
-    pub(crate) fn forgive(&self, from: IpAddr) {
-        self.counts.lock().entry(network(from)).and_modify(|(count, _)| *count = count.saturating_sub(1));
+    pub(crate) fn forgive(&self, from: IpAddr, key: &str) {
+        self.counts.lock().entry(source(from, key)).and_modify(|(count, _)| *count = count.saturating_sub(1));
     }
+}
+
+fn source(from: IpAddr, key: &str) -> Source {
+    (network(from), key.chars().take(MAX_KEY_CHARS).collect())
 }
 
 /// One machine may have a whole IPv6 /64.
@@ -151,6 +169,14 @@ mod tests {
         let attempt = |from: &str, now| attempts.admit(from.parse().unwrap(), now);
         assert_eq!((0..20).filter(|nth| attempt(&format!("fd00::{nth}"), now)).count(), 10);
         assert!(attempt("fd01::1", now) && attempt("fd00::1", now + ATTEMPT_WINDOW));
+    }
+
+    #[test]
+    fn one_keys_failures_do_not_lock_out_another() {
+        let attempts = Attempts::new(1);
+        let now = Instant::now();
+        let admitted = ["a", "a", "b"].map(|key| attempts.admit_key(IpAddr::from([127, 0, 0, 1]), key, now));
+        assert_eq!(admitted, [true, false, true]);
     }
 
     #[test]

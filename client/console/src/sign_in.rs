@@ -85,8 +85,8 @@ pub(crate) async fn with_key(
         let identities = app.identities.as_ref().ok_or_else(|| refused("this console takes no access keys"))?;
         if !app.cookies.read(&headers, Cookie::Csrf).is_some_and(|token| is_same(&token, &form.csrf)) {
             return Err(refused("the form has expired, or cookies are off: try again"));
-        } else if !app.key_attempts.admit(from, Instant::now()) {
-            return Err(Error::new(StatusCode::TOO_MANY_REQUESTS, "too many attempts: wait a minute"));
+        } else if !app.key_attempts.admit_key(from, form.key.trim(), Instant::now()) {
+            return Err(Error::new(StatusCode::TOO_MANY_REQUESTS, "too many attempts with this key: wait a minute"));
         }
 
         match timeout(PAGE_TIMEOUT / 2, open_session(&app, identities, form.key.trim(), form.secret.trim())).await {
@@ -101,7 +101,7 @@ pub(crate) async fn with_key(
 
     match check.await {
         Ok(id) => {
-            app.key_attempts.forgive(from);
+            app.key_attempts.forgive(from, form.key.trim());
             (app.cookies.set(Cookie::Session, &id), Redirect::to(local(&form.next))).into_response()
         }
         Err(error) => page(&app, &headers, &form.next, Some(error)),

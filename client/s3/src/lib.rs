@@ -33,6 +33,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use weft_client::fs::Fs;
 use weft_client::{ConnectOptions, Identities};
+use weft_listener::Limits;
 
 /// How to run a gateway.
 #[derive(Clone)]
@@ -65,10 +66,22 @@ pub async fn serve(fs: Fs, listener: TcpListener, options: Options, stop: impl F
 /// [`serve`] with a second connection, which reads CORS rules and removes expired uploads. If that
 /// [acts as a gateway](weft_client::Client::act_as_gateway), both also work in buckets under a policy.
 pub async fn serve_with(fs: Fs, own: Fs, listener: TcpListener, options: Options, stop: impl Future<Output = ()>) {
+    serve_with_limits(fs, own, listener, options, Limits::default(), stop).await;
+}
+
+/// [`serve_with`], with other limits of the listener.
+pub async fn serve_with_limits(
+    fs: Fs,
+    own: Fs,
+    listener: TcpListener,
+    options: Options,
+    limits: Limits,
+    stop: impl Future<Output = ()>,
+) {
     let identities = Arc::new(Identities::new(fs, options.connect.clone()));
     let api = api::Api { buckets: options.buckets.clone(), own: own.clone() };
     tokio::select! {
-        () = server::run(listener, api, identities.clone(), &options, stop) => {}
+        () = server::run(listener, api, identities.clone(), &options, limits, stop) => {}
         () = multipart::expire_forever(&own, &options.buckets, options.upload_expiry) => {}
     }
     identities.close().await;

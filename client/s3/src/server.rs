@@ -31,7 +31,7 @@ use crate::error::{custom, of_valid_key};
 use crate::repair::{self, Again, Repair, Verified};
 use crate::{Options, body, bucket, checks, cors, form, patience};
 
-/// For a request's headers, and each piece of a request's body.
+/// For each piece of a request's body.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Server {
@@ -64,11 +64,9 @@ pub(crate) async fn run(
     api: Api,
     identities: Arc<Identities>,
     options: &Options,
+    limits: Limits,
     stop: impl Future<Output = ()>,
 ) {
-    let mut limits = Limits::default();
-    limits.idle = IDLE_TIMEOUT;
-
     let listener = Listener::new("s3", listener, options.tls.clone(), limits);
     listener.serve_http(Arc::new(Server::new(api, identities, options)), stop).await;
 }

@@ -54,13 +54,13 @@ pub(crate) struct GatewayArgs {
     #[arg(long = "ui-host", value_name = "NAME", requires = "ui")]
     pub(crate) ui_hosts: Vec<String>,
     /// The console's URL behind a proxy or a load balancer, such as https://weft.example.org
-    #[arg(long, value_name = "URL", value_parser = console_url, requires = "ui")]
+    #[arg(long, value_name = "URL", value_parser = console_url)]
     pub(crate) ui_url: Option<Url>,
     /// Serve MLflow's API below /mlflow and the Hugging Face Hub's below /hub, at HOST:PORT, or :PORT for loopback
     #[arg(long, value_name = "ADDR", value_parser = listen_address, group = "protocol")]
     pub(crate) api: Option<String>,
-    /// The URL of --api that people are told, if it is not on the console's host
-    #[arg(long, value_name = "URL", value_parser = public_url, requires = "ui")]
+    /// The URL of --api behind a proxy or a load balancer. People are told it, and the Hub's uploads go to it
+    #[arg(long, value_name = "URL", value_parser = public_url)]
     pub(crate) api_url: Option<String>,
     /// Redirect the creating calls of MLflow's Python clients before 3.18, so that a retry makes no second run. They
     /// must not set MLFLOW_ALLOW_HTTP_REDIRECTS=false
@@ -73,6 +73,9 @@ pub(crate) struct GatewayArgs {
     pub(crate) streams: String,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
+    /// Close an HTTP connection that is idle for this long. It must exceed a load balancer's limit [default: 75s]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub(crate) idle_timeout: Option<Duration>,
     /// Remove a multipart upload that got no part for this long, and an upload to the Hub that was not committed
     #[arg(long, value_name = "DURATION", default_value = "7days", value_parser = duration)]
     pub(crate) upload_expiry: Duration,

@@ -7,7 +7,7 @@ use weft_client::fs::Fs;
 use weft_client::{ConnectOptions, Connector, CredentialFile, Kind, process_cred};
 use weft_console::Platform;
 use weft_kafka::{Tls, Tuning};
-use weft_listener::Certificate;
+use weft_listener::{Certificate, Limits};
 
 use super::sso;
 use crate::args::{self, ConnectArgs, GatewayArgs, TlsArgs};
@@ -28,6 +28,7 @@ pub(crate) struct Gateway {
 
 pub(crate) struct S3 {
     options: weft_s3::Options,
+    limits: Limits,
     /// For its own work in buckets.
     own: Fs,
 }
@@ -88,12 +89,16 @@ impl Gateway {
         platform.endpoints.has_kafka_tls = tls.is_some();
         platform.url.clone_from(&args.ui_url);
         platform.provider = provider;
+        platform.idle_timeout = args.idle_timeout;
 
         let mut options = weft_api::Options::new(weft_api::client_options(connect.clone()));
         options.roots = platform.roots.clone();
         options.tls = tls.as_ref().map(Certificate::server_config);
         options.upload_expiry = args.upload_expiry;
         options.console_port = port(&ui);
+        options.console_url = args.ui_url.as_ref().map(|url| url.origin().ascii_serialization());
+        options.url.clone_from(&args.api_url);
+        options.limits = limits(&args);
         options.mlflow_redirect = args.mlflow_redirect;
 
         let ui = ui.map(|listener| start_ui(listener, &args, tls.clone(), connect.clone())).transpose()?;
@@ -117,8 +122,8 @@ impl Gateway {
     pub(crate) async fn serve(self, stop: impl Future<Output = ()>) -> Result<(), Failure> {
         let stop = stop.shared();
         let own = self.s3.as_ref().map(|s3| s3.server.own.clone());
-        let s3 = self.s3.map(|Service { listener, server: S3 { options, own }, .. }| {
-            weft_s3::serve_with(self.fs.clone(), own, listener, options, stop.clone())
+        let s3 = self.s3.map(|Service { listener, server: S3 { options, limits, own }, .. }| {
+            weft_s3::serve_with_limits(self.fs.clone(), own, listener, options, limits, stop.clone())
         });
 
         let kafka = self.kafka.map(|kafka| kafka.server.serve(kafka.listener, stop.clone()));
@@ -146,6 +151,12 @@ impl Api {
         weft_api::serve(self.fs.clone(), self.own.clone(), listener, self.options, stop).await;
         close(self.fs.client()).await.and(close(self.own.client()).await)
     }
+}
+
+fn limits(args: &GatewayArgs) -> Limits {
+    let mut limits = Limits::default();
+    limits.idle = args.idle_timeout.unwrap_or(limits.idle);
+    limits
 }
 
 async fn start_api(
@@ -183,7 +194,7 @@ async fn start_s3(
     own.act_as_gateway();
 
     let options = weft_s3::Options { buckets, domain, tls, upload_expiry: args.upload_expiry, connect };
-    Ok(Service { address, listener, server: S3 { options, own: Fs::new(own, process_cred()) } })
+    Ok(Service { address, listener, server: S3 { options, limits: limits(args), own: Fs::new(own, process_cred()) } })
 }
 
 fn start_ui(

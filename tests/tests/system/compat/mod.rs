@@ -1,6 +1,7 @@
 //! The two compatibility promises: stored data opens in every later release, and the released interface keeps working.
 
 mod interface;
+mod proxies;
 mod rolling;
 mod server;
 mod stored;

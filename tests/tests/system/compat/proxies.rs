@@ -1,0 +1,58 @@
+//! A gateway as a proxy and distant clients use it.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use weft_tests::{Cluster, PATIENCE};
+
+use super::server::{Server, bearer};
+
+#[test]
+fn the_api_uses_its_public_urls_and_answers_beside_slow_uploads() {
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell();
+    let key = bearer(&shell.json("weft key create --json"));
+    let options = "--ui-url https://weft.example --api-url https://api.example:8443 --idle-timeout 5s";
+    let mut gateway = Server::start(&shell, "weft gateway --api", options);
+    gateway.read_until("serving");
+
+    let connect = || TcpStream::connect(("127.0.0.1", gateway.port)).unwrap();
+    let post = |path: &str, body: Value| {
+        let response = gateway.request("POST", path, &key, &body.to_string());
+        assert_eq!(response.status, 200, "{response:?}");
+        serde_json::from_str::<Value>(&response.body).unwrap()
+    };
+    let mut idle = connect();
+
+    assert_eq!(gateway.get("/mlflow/").header("location"), Some("https://weft.example/experiments"));
+    post("/hub/api/repos/create", json!({ "organization": "t", "name": "m" }));
+    let objects = json!({ "objects": [{ "oid": "1".repeat(64), "size": 9 }] });
+    let batch = post("/hub/t/m.git/info/lfs/objects/batch", objects).to_string();
+    assert!(batch.contains("https://api.example:8443/"), "{batch}");
+
+    let run = post("/mlflow/api/2.0/mlflow/runs/create", json!({ "experiment_id": "0" }));
+    let (_, directory) = run["run"]["info"]["artifact_uri"].as_str().unwrap().split_once(':').unwrap();
+    let artifacts = format!("/mlflow/api/2.0/mlflow-artifacts/artifacts{directory}");
+
+    // The gateway sends `100 Continue` when it begins to read a body.
+    let headers = format!("host: localhost\r\ncontent-length: 8000000\r\nexpect: 100-continue\r\n{key}");
+    let mut slow = Vec::new();
+    for nth in 0..20 {
+        let mut stream = connect();
+        stream.set_read_timeout(Some(PATIENCE.min(Duration::from_secs(50)))).unwrap();
+        write!(stream, "PUT {artifacts}/{nth} HTTP/1.1\r\n{headers}\r\n").unwrap();
+
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).unwrap();
+        assert_eq!(&status, b"HTTP/1.1 100");
+        slow.push(stream);
+    }
+    assert_eq!(gateway.request("PUT", &format!("{artifacts}/plot"), &key, &"x".repeat(100_000)).status, 200);
+    drop(slow);
+
+    idle.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    let ended = idle.read_to_end(&mut Vec::new());
+    assert!(!ended.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock), "the idle connection stays");
+}
