@@ -230,6 +230,7 @@ fn router(app: App) -> Router {
         .route(sso::BEGIN, get(sso::begin))
         .route(sso::CALLBACK, get(sso::finish))
         .route(login::BEGIN, post(sso::begin_login))
+        .route(login::CONSOLE, post(sso::console_link))
         .route(login::POLL, post(sso::poll_login))
         .route("/static/console.css", asset("text/css", include_str!("../assets/console.css")))
         .route("/static/console.js", asset("text/javascript", include_str!("../assets/console.js")))

@@ -27,6 +27,8 @@ pub(crate) struct SignInForm {
     key: String,
     secret: String,
     pub(crate) next: String,
+    /// The PKCE challenge of `weft login`, if the sign-in is for that command.
+    pub(crate) login: Option<String>,
     csrf: String,
 }
 

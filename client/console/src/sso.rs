@@ -8,6 +8,7 @@ use axum::extract::{Query, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
+use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use weft_oidc::login::{Admission, Failure, Poll, Progress};
@@ -19,7 +20,7 @@ use crate::error::{Error, Result};
 use crate::server::Peer;
 use crate::session::stored_id;
 use crate::sign_in::{self, SignInForm};
-use crate::{App, Console};
+use crate::{App, Console, layout};
 
 pub(crate) const BEGIN: &str = "/sign-in/oidc";
 /// The redirect URI, which is registered at the provider.
@@ -32,15 +33,23 @@ const MAX_NEXT_BYTES: usize = 1000;
 struct Pending {
     attempt: Attempt,
     next: String,
+    #[serde(default)]
+    is_for_command: bool,
 }
 
 pub(crate) async fn begin(State(app): State<App>, headers: HeaderMap, Query(form): Query<SignInForm>) -> Response {
     let next = if form.next.len() <= MAX_NEXT_BYTES { local(&form.next) } else { "/" };
     let begin = async {
-        let (url, attempt) = provider(&app)?.begin(redirect_uri(&app, &headers)?).await?;
+        let provider = provider(&app)?;
+        let redirect = redirect_uri(&app, &headers)?;
+        let (url, attempt) = match &form.login {
+            Some(challenge) => provider.begin_for_command(redirect, challenge).await?,
+            None => provider.begin(redirect).await?,
+        };
 
         let state = attempt.state.clone();
-        let pending = serde_json::to_string(&Pending { attempt, next: next.into() }).expect("it has only text");
+        let pending = Pending { attempt, next: next.into(), is_for_command: form.login.is_some() };
+        let pending = serde_json::to_string(&pending).expect("it has only text");
         Ok((app.cookies.set(Cookie::Attempt(&state), &pending), Redirect::to(url.as_str())))
     };
 
@@ -53,10 +62,19 @@ pub(crate) async fn begin(State(app): State<App>, headers: HeaderMap, Query(form
 pub(crate) async fn finish(State(app): State<App>, headers: HeaderMap, Query(callback): Query<Callback>) -> Response {
     let state = callback.state.clone();
     let pending = app.cookies.read(&headers, Cookie::Attempt(&state));
-    let Some(Pending { attempt, next }) = pending.and_then(|text| serde_json::from_str(&text).ok()) else {
+    let Some(Pending { attempt, next, is_for_command }) = pending.and_then(|text| serde_json::from_str(&text).ok())
+    else {
         let why = "this sign-in has expired, or began in another browser or at another address: try again";
         return sign_in::page(&app, &headers, "/", Some(Error::new(StatusCode::FORBIDDEN, why)));
     };
+
+    if is_for_command {
+        let response = match code_page(&app, &attempt, callback).await {
+            Ok(page) => page.into_response(),
+            Err(error) => sign_in::page(&app, &headers, &next, Some(logged(error))),
+        };
+        return (AppendHeaders(app.cookies.clear(Cookie::Attempt(&state))), response).into_response();
+    }
 
     let finish = async {
         let person = provider(&app)?.finish(&attempt, callback).await?;
@@ -70,6 +88,22 @@ pub(crate) async fn finish(State(app): State<App>, headers: HeaderMap, Query(cal
     };
 
     (AppendHeaders(app.cookies.clear(Cookie::Attempt(&state))), response).into_response()
+}
+
+async fn code_page(app: &Console, attempt: &Attempt, callback: Callback) -> Result<Markup> {
+    let code = provider(app)?.code_for_command(attempt, callback).await?;
+    let body = html! {
+        h1 { "Finish in your terminal" }
+        p { "Paste this code into the " code { "weft login" } " that you started. It expires soon." }
+        (layout::copyable(&code))
+        p.muted { "If someone sent you the link, close this page: the code would give them your access." }
+    };
+    Ok(layout::document("Sign in", html! { main.sign-in { (body) } }))
+}
+
+/// The link has the console's public address, to which the provider returns the browser.
+pub(crate) async fn console_link(State(app): State<App>, headers: HeaderMap) -> Response {
+    json(provider(&app).map(|_| format!("{}{BEGIN}", app.url(&headers))))
 }
 
 pub(crate) async fn begin_login(State(app): State<App>, Extension(Peer(from)): Extension<Peer>) -> Response {
@@ -96,7 +130,15 @@ pub(crate) async fn poll_login(
         let poll = serde_json::from_slice(&body).ok().filter(|poll: &Poll| !poll.public_key.is_empty());
         let poll = poll.ok_or_else(|| Error::new(StatusCode::BAD_REQUEST, "the request is malformed"))?;
 
-        let person = match provider(&app)?.poll_device(&poll.device_code).await? {
+        let provider = provider(&app)?;
+        let polled = match &poll.verifier {
+            Some(verifier) => {
+                provider.finish_for_command(redirect_uri(&app, &headers)?, &poll.device_code, verifier).await
+            }
+            None => provider.poll_device(&poll.device_code).await,
+        };
+
+        let person = match polled? {
             DevicePoll::Done(person) => person,
             DevicePoll::SlowDown => return Ok(Progress::SlowDown),
             _ => return Ok(Progress::Pending),

@@ -265,6 +265,18 @@ def test_a_laptop_logs_in_and_follows_the_groups(provider, gateway, new_page, la
     assert list(laptop.home.glob(".config/weft/logins/*")) == []
 
 
+def test_a_client_without_the_device_flow_logs_in_through_the_console(provider, new_page, laptop):
+    with as_gateway("--oidc-client-id", "web") as gateway:
+        assert "without a code" in laptop.run(f"weft login {gateway.url} --console", succeeds=False)
+
+        login = laptop.start(f"weft login {gateway.url}")
+        assert "through the console" in login.stdout.readline()
+        page = new_page()
+        page.goto(re.search(r"open (\S+)", login.stdout.readline())[1])
+        enter(page, provider.hire("gus"))
+        assert "signed in as gus-" in login.communicate(page.locator("pre").inner_text() + "\n")[0]
+
+
 def test_a_person_who_leaves_loses_every_way_in(provider, gateway, new_page, laptop):
     subject = provider.hire("eve", groups=RISK)
     page = new_page()

@@ -24,6 +24,9 @@ pub enum Error {
     /// The person may not sign in, or did not finish doing so.
     #[error("{0}")]
     Denied(String),
+    /// The provider refuses this client the device flow. The console's sign-in may still work.
+    #[error("{0}")]
+    NoDeviceFlow(String),
 }
 
 /// The result type of this library.

@@ -1,11 +1,12 @@
 //! The protocol between `weft login` and a gateway's console, and its client.
 //!
-//! The gateway runs the device flow on the command's behalf. The command thus needs no settings of the provider, and
-//! never sees a token.
+//! The gateway runs the device flow, or its console's authorization code flow, on the command's behalf. The command
+//! thus needs no settings of the provider, and never sees a token.
 
 use std::path::Path;
 use std::time::Duration;
 
+use openidconnect::PkceCodeChallenge;
 use openidconnect::url::Url;
 use reqwest::StatusCode;
 use serde::de::DeserializeOwned;
@@ -22,6 +23,8 @@ use crate::http::Http;
 pub const BEGIN: &str = "/login/begin";
 /// The route that takes a [`Poll`], and answers with a [`Progress`].
 pub const POLL: &str = "/login/poll";
+/// The route that answers with the URL of the console's sign-in, as a JSON string.
+pub const CONSOLE: &str = "/login/console";
 
 /// Longer than the gateway waits for the provider and the cluster.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -68,14 +71,25 @@ impl DeviceCode {
     }
 }
 
+/// The beginning of a login through the console's sign-in.
+#[non_exhaustive]
+pub struct ConsoleLogin {
+    /// The page at which the person signs in, and gets a code.
+    pub link: String,
+    verifier: String,
+}
+
 /// Asks whether the person has signed in.
 #[derive(Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Poll {
-    /// From the [`DeviceCode`].
+    /// From the [`DeviceCode`] or, with a `verifier`, the code that the console has shown.
     pub device_code: String,
     /// The key to certify.
     pub public_key: Vec<u8>,
+    /// The PKCE verifier of a [`ConsoleLogin`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub verifier: Option<String>,
 }
 
 /// The answer to a [`Poll`].
@@ -166,7 +180,7 @@ impl Gateway {
     /// # Errors
     /// As [`Gateway::begin`], or the person was refused or took too long.
     pub async fn wait(&self, code: &DeviceCode, public_key: &[u8]) -> Result<Admission> {
-        let poll = Poll { device_code: code.device_code.clone(), public_key: public_key.into() };
+        let poll = Poll { device_code: code.device_code.clone(), public_key: public_key.into(), verifier: None };
         let poll = serde_json::to_string(&poll).expect("it has only text and numbers");
 
         let deadline = Instant::now() + Duration::from_secs(code.expires_in.min(MAX_WAIT_S));
@@ -195,17 +209,48 @@ impl Gateway {
         Err(Error::Denied(format!("the code has expired{cause}: run `weft login` again")))
     }
 
+    /// Begins a login through the console's sign-in.
+    ///
+    /// # Errors
+    /// As [`Gateway::begin`], or the gateway is too old.
+    pub async fn begin_in_console(&self) -> Result<ConsoleLogin> {
+        let page: String = self.post(CONSOLE, "{}".into()).await?;
+        let (challenge, verifier) = PkceCodeChallenge::new_random_sha256();
+
+        let link = format!("{}?login={}", quoted(&page), challenge.as_str());
+        Ok(ConsoleLogin { link, verifier: verifier.secret().clone() })
+    }
+
+    /// Trades the code that the console has shown for the certificate of `public_key`.
+    ///
+    /// # Errors
+    /// As [`Gateway::wait`], or the code is wrong.
+    pub async fn redeem(&self, login: ConsoleLogin, code: &str, public_key: &[u8]) -> Result<Admission> {
+        let poll = Poll { device_code: code.into(), public_key: public_key.into(), verifier: Some(login.verifier) };
+        let poll = serde_json::to_string(&poll).expect("it has only text and numbers");
+
+        match self.post::<Progress>(POLL, poll).await? {
+            Progress::Done(admission) => Ok(*admission),
+            Progress::Pending | Progress::SlowDown => Err(Error::Denied("the gateway is busy: wait a minute".into())),
+        }
+    }
+
     async fn post<T: DeserializeOwned>(&self, route: &str, body: String) -> Result<T> {
         let url = self.url.join(route).map_err(|error| Error::Config(format!("{}: {error}", self.url)))?;
         let reply = self.http.send(self.http.post(&url, "application/json", body)).await?;
 
         if let Ok(Failure { error }) = serde_json::from_slice(&reply.body) {
-            return Err(Error::Denied(error.replace(char::is_control, " ")));
+            let why = error.replace(char::is_control, " ");
+            return Err(match reply.status {
+                StatusCode::NOT_IMPLEMENTED => Error::NoDeviceFlow(why),
+                _ => Error::Denied(why),
+            });
         }
 
         let why = match reply.status {
             StatusCode::MISDIRECTED_REQUEST => "does not know that host name: start its gateway with --ui-host NAME",
             StatusCode::TOO_MANY_REQUESTS => return reply.json(),
+            StatusCode::SEE_OTHER if route == CONSOLE => "is too old for `weft login --console`: upgrade its gateway",
             status if status.is_redirection() || status.is_client_error() => {
                 "is not a console that offers `weft login`: give the address of `weft gateway --ui`"
             }

@@ -3,12 +3,14 @@
 //! Neither keeps state here, so a flow may begin at one gateway and end at another.
 
 mod client_auth;
+mod console_login;
 mod discovery;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use openidconnect::core::{CoreAuthenticationFlow, CoreClient};
@@ -174,17 +176,7 @@ impl Provider {
     /// # Errors
     /// Any [`Error`].
     pub async fn finish(&self, attempt: &Attempt, callback: Callback) -> Result<SignIn> {
-        if callback.state != attempt.state {
-            return Err(Error::Denied("this answer belongs to another sign-in: try again".into()));
-        }
-        if let Some(error) = callback.error {
-            return Err(Objection { error, error_description: callback.error_description }.into());
-        }
-
-        let known = self.discovery.get(&self.http).await?;
-        if callback.iss.is_some_and(|issuer| issuer != known.issuer.as_str()) {
-            return Err(Error::Token("the answer comes from another issuer".into()));
-        }
+        let known = self.check_callback(attempt, &callback).await?;
 
         let form = [
             ("grant_type", "authorization_code"),
@@ -196,22 +188,38 @@ impl Provider {
         self.identify(&known, tokens, Some(&attempt.nonce)).await
     }
 
+    async fn check_callback(&self, attempt: &Attempt, callback: &Callback) -> Result<Arc<Discovered>> {
+        if callback.state != attempt.state {
+            return Err(Error::Denied("this answer belongs to another sign-in: try again".into()));
+        }
+        if let Some(error) = callback.error.clone() {
+            return Err(Objection { error, error_description: callback.error_description.clone() }.into());
+        }
+
+        let known = self.discovery.get(&self.http).await?;
+        if callback.iss.as_deref().is_some_and(|issuer| issuer != known.issuer.as_str()) {
+            return Err(Error::Token("the answer comes from another issuer".into()));
+        }
+        Ok(known)
+    }
+
     /// Begins a device flow.
     ///
     /// # Errors
     /// As [`Provider::check`], or the provider does not offer the flow to this client.
     pub async fn begin_device(&self) -> Result<DeviceCode> {
         let known = self.discovery.get(&self.http).await?;
-        let url = known.device.as_ref().ok_or_else(|| {
-            Error::Config("the identity provider does not offer the device flow, which `weft login` needs".into())
-        })?;
+        let Some(url) = &known.device else {
+            return Err(Error::NoDeviceFlow("the identity provider does not offer the device flow".into()));
+        };
 
         let scope = format!("openid {}", self.scopes(&known).join(" "));
         let (challenge, verifier) = PkceCodeChallenge::new_random_sha256();
         let form =
             [("scope", scope.trim_end()), ("code_challenge", challenge.as_str()), ("code_challenge_method", "S256")];
 
-        let mut code = self.post::<DeviceCode>(&known, Step::BeginDevice, url, &form).await??;
+        let answer = self.post::<DeviceCode>(&known, Step::BeginDevice, url, &form).await?;
+        let mut code = answer.map_err(|objection| Error::NoDeviceFlow(Error::from(objection).to_string()))?;
         code.device_code = format!("{}{VERIFIER_MARK}{}", code.device_code, verifier.secret());
         Ok(code)
     }
@@ -242,7 +250,10 @@ impl Provider {
             Err(objection) if matches!(objection.error.as_str(), "slow_down" | "temporarily_unavailable") => {
                 Ok(DevicePoll::SlowDown)
             }
-            Err(objection) => Err(objection.into()),
+            Err(objection) => match Error::from(objection) {
+                Error::Config(why) => Err(Error::NoDeviceFlow(why)),
+                error => Err(error),
+            },
         }
     }
 

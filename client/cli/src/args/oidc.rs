@@ -91,6 +91,9 @@ pub(crate) struct LoginArgs {
     /// The certificate of a private CA that signed the console's, in PEM
     #[arg(long, value_name = "FILE")]
     pub(crate) ca_cert: Option<PathBuf>,
+    /// Sign in through the console, and paste the code that it shows. Default: only if the provider has no device flow
+    #[arg(long)]
+    pub(crate) console: bool,
     /// The algorithm of the credential's key
     #[arg(long, value_enum, value_name = "TYPE", default_value_t = KeyType::Ed25519, ignore_case = true)]
     pub(crate) key_type: KeyType,

@@ -1,6 +1,7 @@
 //! `weft login` and `weft logout`.
 
 use serde_json::json;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use weft_client::sign_in::CredentialRequest;
 use weft_client::{Context, Contexts, Selection, Timestamp};
 use weft_oidc::login::{Admission, Gateway};
@@ -13,6 +14,7 @@ use crate::{human, output};
 
 /// The longest name that a context gets from its cluster.
 const MAX_STEM_BYTES: usize = 48;
+const MAX_CODE_BYTES: u64 = 8 << 10;
 
 impl From<weft_oidc::Error> for Failure {
     fn from(error: weft_oidc::Error) -> Failure {
@@ -26,15 +28,10 @@ pub(crate) async fn login(to: &ConnectArgs, args: LoginArgs) -> Result<(), Failu
     let gateway = Gateway::new(weft_oidc::parse_url(&login.url)?, login.ca_cert.as_deref())?;
     let request = CredentialRequest::new(args.key_type.into()).doing("generate a key")?;
 
-    let code = gateway.begin().await.map_err(|error| match error {
-        weft_oidc::Error::Unavailable { .. } => {
-            Failure::from(error).hint("give the address of the console, as a browser that has it open shows it")
-        }
-        _ => error.into(),
-    })?;
-    output::note(format!("open {} and confirm the code {}", code.link(), code.user_code()));
-    let Admission { user, groups, certificate, cluster, nodes, endpoints, .. } =
-        gateway.wait(&code, request.public_key()).await?;
+    let Admission { user, groups, certificate, cluster, nodes, endpoints, .. } = match args.console {
+        true => through_console(&gateway, request.public_key()).await?,
+        false => by_any_flow(&gateway, request.public_key()).await?,
+    };
 
     let credential = request.complete(certificate);
     login.endpoints = endpoints;
@@ -66,6 +63,44 @@ pub(crate) async fn login(to: &ConnectArgs, args: LoginArgs) -> Result<(), Failu
         output::note("WEFT_CONTEXT, WEFT_CONNECT or WEFT_CREDENTIAL is set, and takes precedence: unset it");
     }
     check_reachable(to, &context).await
+}
+
+/// Prefers the device flow, in which the person copies nothing.
+async fn by_any_flow(gateway: &Gateway, public_key: &[u8]) -> Result<Admission, Failure> {
+    let result = match gateway.begin().await {
+        Ok(code) => {
+            output::note(format!("open {} and confirm the code {}", code.link(), code.user_code()));
+            gateway.wait(&code, public_key).await
+        }
+        Err(error @ weft_oidc::Error::Unavailable { .. }) => {
+            let hint = "give the address of the console, as a browser that has it open shows it";
+            return Err(Failure::from(error).hint(hint));
+        }
+        Err(error) => Err(error),
+    };
+
+    match result {
+        Err(weft_oidc::Error::NoDeviceFlow(why)) => {
+            output::note(format!("signing in through the console, since the device flow failed ({why})"));
+            through_console(gateway, public_key).await
+        }
+        result => result.map_err(Failure::from),
+    }
+}
+
+async fn through_console(gateway: &Gateway, public_key: &[u8]) -> Result<Admission, Failure> {
+    let login = gateway.begin_in_console().await?;
+    output::note(format!("open {} and paste here the code that it shows", login.link));
+
+    let mut input = BufReader::new(tokio::io::stdin().take(MAX_CODE_BYTES));
+    let mut code = String::new();
+    while code.trim().is_empty() {
+        if input.read_line(&mut code).await.doing("read the code")? == 0 {
+            return Err(Failure::new("standard input ended without a code").hint("run `weft login` in a terminal"));
+        }
+    }
+
+    Ok(gateway.redeem(login, code.trim(), public_key).await?)
 }
 
 pub(crate) fn logout(to: &ConnectArgs, json: bool) -> Result<(), Failure> {

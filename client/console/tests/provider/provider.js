@@ -2,7 +2,7 @@
 //
 //   NODE_PACKAGES=DIR node provider.js [PORT [CERTIFICATE KEY]]
 //
-// It prints its URL. The clients are `weft`, with the secret below, and `public`. POST /control changes `state`.
+// It prints its URL. The clients are `weft`, `web`, which has no device flow, and `public`. POST /control changes `state`.
 import { generateKeyPairSync, randomUUID, sign } from "node:crypto";
 import { readFileSync } from "node:fs";
 import http from "node:http";
@@ -51,6 +51,7 @@ const client = {
 const provider = new Provider(issuer, {
   clients: [
     { ...client, client_id: "weft", client_secret: "a secret: 100% +plain" },
+    { ...client, client_id: "web", client_secret: "a secret: 100% +plain", grant_types: ["authorization_code"] },
     { ...client, client_id: "public", token_endpoint_auth_method: "none" },
   ],
   jwks: { keys: [{ ...key.privateKey.export({ format: "jwk" }), ...key.header }] },

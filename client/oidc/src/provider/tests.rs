@@ -152,3 +152,19 @@ async fn user_info_must_answer_if_it_decides_rights() {
     provider.config.mapping.groups = vec!["Risk=risk".parse().unwrap()];
     assert!(matches!(device_flow(&provider).await, Err(Error::Unavailable { .. })));
 }
+
+#[tokio::test]
+async fn without_a_device_flow_only_the_command_redeems_the_consoles_code() {
+    let provider = provider(|request| (request["path"] == "/device").then_some((401, "invalid_client")));
+    assert!(matches!(device_flow(&provider).await, Err(Error::NoDeviceFlow(_))));
+    assert!(provider.begin_for_command(redirect(), "cut").await.is_err());
+
+    let challenge = URL_SAFE_NO_PAD.encode(digest(&SHA256, b"mine"));
+    let (url, attempt) = provider.begin_for_command(redirect(), &challenge).await.unwrap();
+    let code = provider.code_for_command(&attempt, approve(&url)).await.unwrap();
+    assert!(matches!(provider.finish_for_command(redirect(), &code, "other").await, Err(Error::Denied(_))));
+    assert!(matches!(provider.finish_for_command(redirect(), &code, "mine").await, Ok(DevicePoll::Done(_))));
+
+    let of_another_sign_in = format!("{challenge} nonce");
+    assert!(matches!(provider.finish_for_command(redirect(), &of_another_sign_in, "mine").await, Err(Error::Token(_))));
+}
