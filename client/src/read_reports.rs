@@ -43,9 +43,9 @@ type Read = (Ino, Ino);
 /// How a reader came to the contents.
 #[derive(Clone, Copy)]
 pub(crate) enum Via {
-    /// It opened a file, whose directory may have been removed since. The leader then refuses the read.
+    /// It opened a file, whose version or snapshot may have been removed since. The leader then refuses the read.
     Open { is_sealed: bool },
-    /// It has just resolved the path, or has created the file.
+    /// It has just resolved the path.
     Other,
 }
 

@@ -163,7 +163,7 @@ impl Node {
 
         // The requests that were in flight have added events.
         self.enforcer.drain_events().await;
-        self.enforcer.log_unsent_events();
+        self.enforcer.close_trail().await;
 
         if tokio::time::timeout(AUDIT_DRAIN, self.audit_writer.join_next()).await.is_err() {
             tracing::error!("the disk did not take the last lines of the audit log");

@@ -32,7 +32,7 @@ impl File {
             if handle.is_audited.load(Ordering::Relaxed) {
                 handle.volume.queue_read(handle.cred.pid, dir, ino);
             } else {
-                let via = if handle.is_creator { Via::Other } else { Via::Open { is_sealed: self.is_sealed() } };
+                let via = Via::Open { is_sealed: self.is_sealed() };
                 handle.volume.report_read_in(&handle.cred, dir, ino, via).await?;
                 handle.is_audited.store(true, Ordering::Relaxed);
             }

@@ -68,8 +68,6 @@ struct Handle {
     cred: Cred,
     read: bool,
     write: bool,
-    /// Whether this call created the file.
-    is_creator: bool,
     reader: Mutex<Reader>,
     reported: Mutex<Reported>,
     /// The file's count of lost pages when it was opened.
@@ -139,7 +137,7 @@ impl File {
             _ => return Err(Error::unexpected("open")),
         }
 
-        let file = File::new(volume, state, cred, read, write, false);
+        let file = File::new(volume, state, cred, read, write);
         file.locate_version_later();
         Ok(file)
     }
@@ -178,7 +176,7 @@ impl File {
 
             let (state, attr, fresh) = created?;
             if fresh {
-                let file = File::new(volume, state, cred, true, true, fresh);
+                let file = File::new(volume, state, cred, true, true);
                 return Ok((file, attr, true));
             }
 
@@ -216,7 +214,7 @@ impl File {
         }
     }
 
-    fn new(volume: &Volume, state: Arc<FileState>, cred: &Cred, read: bool, write: bool, is_creator: bool) -> File {
+    fn new(volume: &Volume, state: Arc<FileState>, cred: &Cred, read: bool, write: bool) -> File {
         let reported = {
             let errors = &state.lock().errors;
             Reported { failures: errors.failures, losses: errors.losses }
@@ -230,7 +228,6 @@ impl File {
                 cred: cred.clone(),
                 read,
                 write,
-                is_creator,
                 reader: Mutex::default(),
                 reported: Mutex::new(reported),
                 page_losses,

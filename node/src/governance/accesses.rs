@@ -3,13 +3,14 @@
 //! The guard knows only the rights to read and to write. The finer actions need feature level 12, because older nodes
 //! would store them in the ring of changes.
 
-use weft_core::access::guard::{Judge, Note, ReadFacts, Target, path_of};
+use weft_core::access::guard::{Judge, Note, ReadFacts, Removals, Target, path_of};
 use weft_core::entry::Cred;
 use weft_core::governance::Right;
 use weft_core::governance::audit::{MAX_BATCH, action};
 use weft_core::ids::{Epoch, Ino, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::name::Name;
+use weft_core::namespace::labels::Guard;
 use weft_core::namespace::op::{Op, WriteBackItem};
 use weft_core::namespace::query::Query;
 use weft_core::namespace::switch::Source;
@@ -59,11 +60,10 @@ impl Request<'_> {
         };
         let notes = group.read(|view| self.judging(view, cred, all)).await?;
         notes.iter().flatten().for_each(|note| self.note(group, note));
-        self.enforcer.reporter.flush_readers().await;
-        Ok(())
+        self.enforcer.reporter.flush_readers().await
     }
 
-    /// Records a read that has not returned yet, or refuses it if its record would have no path.
+    /// Records a read that has not returned yet, or refuses it if its version or snapshot is gone.
     pub(super) async fn record_first_read(
         &self,
         group: &Group,
@@ -89,14 +89,13 @@ impl Request<'_> {
         if group.read_local(|view| self.judging(view, cred, |judge| judge.is_untraceable(epoch, ino, is_sealed)))? {
             return Err(Refusal::NoInode { volume: self.volume, ino });
         }
-        self.enforcer.reporter.flush_readers().await;
-        Ok(())
+        self.enforcer.reporter.flush_readers().await
     }
 
     /// Records a finished copy as a read of its source. Its client might not live to report that.
-    pub(crate) async fn record_copy(&self, group: &Group, copied: CopySource) {
+    pub(crate) async fn record_copy(&self, group: &Group, copied: CopySource) -> Result<(), Refusal> {
         if !self.reports_reads || self.user.name.is_empty() {
-            return;
+            return Ok(());
         }
 
         let CopySource { volume, epoch, ino } = copied;
@@ -104,10 +103,30 @@ impl Request<'_> {
         match group.read_local(|view| source.judging(view, &Cred::root(), |judge| judge.reported_read(epoch, ino, ino)))
         {
             Ok(Some(note)) if !source.is_upload_part(group, &note) => source.note(group, &note),
-            Ok(_) => return,
-            Err(refusal) => tracing::error!(%refusal, "a copy is missing from the audit trail"),
+            Ok(_) => return Ok(()),
+            Err(refusal) => return Err(Refusal::Unknown { why: format!("the copy is not audited yet: {refusal}") }),
         }
-        self.enforcer.reporter.flush_readers().await;
+        self.enforcer.reporter.flush_readers().await
+    }
+
+    /// The directories of a guarded space that a mutation may remove. Files in them may still be open.
+    pub(crate) fn removals(&self, group: &Group, cred: &Cred, op: &Op) -> Result<Removals, Refusal> {
+        if !Removals::are_possible(op) {
+            return Ok(Removals::default());
+        }
+        group.read_local(|view| {
+            let Some((_, guard)) = Guard::of_volume(view, self.volume)? else { return Ok(Removals::default()) };
+            self.judge(view, &guard, cred).removals(op)
+        })
+    }
+
+    pub(crate) fn note_removed(&self, group: &Group, removals: Removals) {
+        if !removals.is_empty()
+            && let Err(refusal) =
+                group.read_local(|view| self.enforcer.places.note_removed(view, self.volume, removals))
+        {
+            tracing::warn!(%refusal, "failed to note the places of removed directories");
+        }
     }
 
     /// Joining governed parts hands out nothing: the object is under their policies, so its reads are recorded.
@@ -185,7 +204,8 @@ impl Request<'_> {
             Some(version) if note.policies.is_empty() => version,
             _ => (facts.parent.unwrap_or(*ino), 1),
         };
-        let directory = fingerprint((scope, dir.0, facts.parent.is_some()));
+        let linked_in = self.enforcer.places.link_to(self.volume, &note.target).map(|(other, _)| other.0);
+        let directory = fingerprint((scope, dir.0, linked_in, facts.parent.is_some()));
         let access = Access {
             stream: (self.user.id, self.volume, action, note.policies.clone()),
             path: fingerprint((scope, ino.0, name.as_ref().map(|name| name.as_bytes()), note.right == Right::Read)),

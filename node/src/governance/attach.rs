@@ -62,7 +62,7 @@ impl Request<'_> {
         let event = self.change_event(group, cred, op);
         self.edit(group, &Edit::Label { dir: *dir, policy: policy.clone(), attach: *attach }).await?;
         if let Some(event) = event {
-            self.record(event).await;
+            self.record(event).await?;
         }
 
         if let Some(policy) = policy
@@ -81,7 +81,7 @@ impl Request<'_> {
 
         self.edit(group, &Edit::Detach { path: path.clone(), policy }).await?;
         if let Some(event) = event {
-            self.record(Event { path, ..event }).await;
+            self.record(Event { path, ..event }).await?;
         }
         Ok(())
     }

@@ -200,12 +200,16 @@ impl Enforcer {
         if group.read(|view| edit.plan(view, &map.volumes, volume)).await??.is_none() {
             return Ok(Vec::new());
         }
-        rebind(group, &self.map, volume, &edit).await?;
 
         let time_ms = self.clock.now().millis();
         let tenant = map.volume(volume).map(|volume| volume.tenant).unwrap_or_default();
         let action = "policy-attached".into();
-        self.reporter.push(Event { time_ms, user, tenant, action, volume, path: String::new(), detail });
+        // The record comes first, because a retry may find nothing left to do. A frozen group refuses the edit.
+        if !group.is_frozen() {
+            self.reporter.record(Event { time_ms, user, tenant, action, volume, path: String::new(), detail }).await?;
+        }
+
+        rebind(group, &self.map, volume, &edit).await?;
         Ok(vec![volume])
     }
 

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use weft_core::access::guard::{self, BindingCache, Edit, ErasureFilter, Judge, Note, Subject, Target};
+use weft_core::access::guard::{self, BindingCache, Edit, ErasureFilter, Judge, Note, PlaceMemory, Subject, Target};
 use weft_core::access::principal::Principal;
 use weft_core::access::ticket::Ticket;
 use weft_core::entry::{Caller, Cred};
-use weft_core::governance::audit::{Ancestry, Event, action};
+use weft_core::governance::audit::{Event, action};
 use weft_core::governance::{Change, Right, Rules, governs, holds};
 use weft_core::ids::{ClientId, Ino, SpaceId, TenantId, VolumeId};
 use weft_core::level::FeatureLevel;
@@ -25,11 +25,11 @@ use weft_core::view::{View, ViewError};
 use weft_proto::pb;
 use weft_proto::trust::Who;
 
-use super::accesses::{classify_held, classify_op};
+use super::accesses::{CopySource, classify_held, classify_op};
 use super::contents::Hashes;
 use super::report::Reporter;
 use super::snapshot_caches::SnapshotCaches;
-use super::{Resource, Turn};
+use super::{Resource, Spool, Turn};
 use crate::env::Clock;
 use crate::map::SharedMap;
 use crate::meta::Group;
@@ -57,6 +57,7 @@ pub(crate) struct Enforcer {
     pub(super) copier: Copier,
     pub(super) hashes: Hashes,
     pub(super) snapshot_caches: SnapshotCaches,
+    pub(super) places: PlaceMemory,
     bindings: BindingCache,
     /// Stands for every caller of a plaintext cluster.
     anonymous: Principal,
@@ -87,7 +88,7 @@ pub(crate) struct Verdict {
 }
 
 impl Enforcer {
-    pub(crate) fn new(site: SiteService, copier: Copier, clock: Arc<dyn Clock>) -> Arc<Enforcer> {
+    pub(crate) fn new(site: SiteService, copier: Copier, clock: Arc<dyn Clock>, spool: Arc<Spool>) -> Arc<Enforcer> {
         let key_store = site.key_store.clone();
         let map = site.map.clone();
         let anonymous = Principal::default();
@@ -95,11 +96,12 @@ impl Enforcer {
             key_store,
             map,
             clock,
-            reporter: Reporter::new(site),
+            reporter: Reporter::new(site, spool),
             storage: copier.storage.clone(),
             copier,
             hashes: Hashes::default(),
             snapshot_caches: SnapshotCaches::default(),
+            places: PlaceMemory::default(),
             bindings: BindingCache::default(),
             anonymous,
         })
@@ -193,6 +195,7 @@ impl Request<'_> {
         };
         if let Ok(answer) = &mut answer {
             judge.screen_files(query, answer)?;
+            self.enforcer.places.note_links(self.volume, query, answer);
         }
         self.classify_query(query, &mut judge.notes);
         Ok((answer, Some(Verdict { space, notes: judge.notes, withhold_data: judge.withhold_data })))
@@ -422,16 +425,27 @@ impl Request<'_> {
     }
 
     /// Records a change of the whole volume.
-    pub(crate) async fn record_act(&self, group: &Group, action: &str, detail: String) {
+    pub(crate) async fn record_act(&self, group: &Group, action: &str, detail: String) -> Result<(), Refusal> {
         if let Some(event) = self.event(group, &Target { epoch: None, ino: Ino::ROOT, name: None }, action, detail) {
-            self.record(event).await;
+            self.record(event).await?;
         }
+        Ok(())
     }
 
-    /// Returns once the event is replicated, unless the system group is unavailable.
-    pub(crate) async fn record(&self, event: Event) {
-        self.enforcer.reporter.push(event);
-        self.enforcer.reporter.flush().await;
+    /// Returns once the event is replicated or spooled.
+    pub(crate) async fn record(&self, event: Event) -> Result<(), Refusal> {
+        self.enforcer.reporter.record(event).await
+    }
+
+    /// Records a mutation that is applied already. An earlier leader may have failed before it did so.
+    pub(crate) async fn record_applied(&self, group: &Group, cred: &Cred, op: &Op) -> Result<(), Refusal> {
+        if let Some(copied) = CopySource::of(self.volume, op) {
+            self.record_copy(group, copied).await?;
+        }
+        for event in self.change_events(group, cred, op) {
+            self.record(event).await?;
+        }
+        Ok(())
     }
 
     /// Audits the accesses of a request that went ahead, and its denial by a policy or by permissions.
@@ -452,9 +466,7 @@ impl Request<'_> {
     /// `None` below the feature level that has an audit trail.
     pub(super) fn event(&self, group: &Group, target: &Target, action: &str, detail: String) -> Option<Event> {
         let level = group.level().ok().filter(|level| *level >= FeatureLevel::GOVERNANCE)?;
-        let locate = |view: &dyn View| -> Result<(String, Option<Ancestry>), ViewError> {
-            Ok((guard::path_of(view, self.volume, target)?, Ancestry::of(view, self.volume, target)?))
-        };
+        let locate = |view: &dyn View| self.enforcer.places.locate(view, self.volume, target);
         let (path, ancestry) = group.read_local(locate).ok()?;
 
         let tenant = Some(self.tenant()).filter(|tenant| tenant.0 != 0).unwrap_or(self.user.tenant);
@@ -471,6 +483,7 @@ impl Request<'_> {
     pub(super) fn judge<'a>(&'a self, view: &'a dyn View, guard: &'a Guard, cred: &'a Cred) -> Judge<'a> {
         Judge::new(view, self.volume, guard, self.subject(cred))
             .with_cache(&self.enforcer.bindings)
+            .with_memory(&self.enforcer.places)
             .with_strict(&self.strict)
             .with_client_level(self.level)
     }

@@ -106,7 +106,7 @@ impl Request<'_> {
             // The records come first, because a repeated request may find nothing left to do.
             self.enforcer.reporter.change(Change::Erased(erasure)).await?;
             let action = if is_present { action } else { ERASED };
-            self.record_erasure(group, cred, format!("{path}/{version}"), action, reason).await;
+            self.record_erasure(group, cred, format!("{path}/{version}"), action, reason).await?;
         }
         if let Some(tree) = trace.and_then(|trace| trace.tree) {
             Box::pin(restrict(group, self.volume, vec![(tree, Restriction::erased())])).await?;
@@ -118,13 +118,21 @@ impl Request<'_> {
         if self.user.name.is_empty() { format!("uid {}", cred.uid) } else { self.user.name.clone() }
     }
 
-    async fn record_erasure(&self, group: &Group, cred: &Cred, path: String, action: &str, detail: String) {
+    async fn record_erasure(
+        &self,
+        group: &Group,
+        cred: &Cred,
+        path: String,
+        action: &str,
+        detail: String,
+    ) -> Result<(), Refusal> {
         if let Some(mut event) = self.event(group, &Target { epoch: None, ino: Ino::ROOT, name: None }, action, detail)
         {
             event.path = path;
             event.user = self.eraser(cred);
-            self.record(event).await;
+            self.record(event).await?;
         }
+        Ok(())
     }
 
     pub(super) async fn note_incomplete(
@@ -136,7 +144,7 @@ impl Request<'_> {
     ) -> Result<GovernAnswer, Refusal> {
         let path = format!("{}/{}", self.search_erasable(group, at).await?.path, at.version);
         let detail = detail[..detail.floor_char_boundary(MAX_TEXT)].to_string();
-        self.record_erasure(group, cred, path, "erasure-incomplete", detail).await;
+        self.record_erasure(group, cred, path, "erasure-incomplete", detail).await?;
         Ok(GovernAnswer::Done)
     }
 
@@ -208,7 +216,7 @@ impl Request<'_> {
             && let Some(mut event) = self.event(group, &target, "artifacts-erased", reason)
         {
             event.path = format!("{}{path}", event.path.trim_end_matches('/'));
-            self.record(event).await;
+            self.record(event).await?;
         }
 
         let root = AsRoot { group, volume: self.volume };

@@ -74,12 +74,26 @@ impl Request<'_> {
             group.read_local(|view| self.judging(view, cred, |judge| judge.check_unshared(&map.volumes, birth)))??;
         }
 
-        let is_new = restrict(group, self.volume, list).await?;
+        self.restrict_recorded(group, dir, list, details.join(", ")).await
+    }
+
+    /// The record comes first, because a retry may find nothing left to do.
+    pub(super) async fn restrict_recorded(
+        &self,
+        group: &Group,
+        dir: Ino,
+        list: Vec<(Birth, Restriction)>,
+        detail: String,
+    ) -> Result<(), Refusal> {
+        group.level()?.require(FeatureLevel::REFERENCES)?;
         let target = Target { epoch: None, ino: dir, name: None };
-        if is_new && let Some(event) = self.event(group, &target, "policy-inherited", details.join(", ")) {
-            self.enforcer.reporter.push(event);
+        if !group.is_frozen()
+            && group.read(|view| is_new(view, self.volume, &list)).await?
+            && let Some(event) = self.event(group, &target, "policy-inherited", detail)
+        {
+            self.record(event).await?;
         }
-        Ok(())
+        restrict(group, self.volume, list).await.map(drop)
     }
 
     /// Tells the system group when a space first inherits a policy that is not strict, so that deleting the policy

@@ -26,7 +26,9 @@ pub(crate) mod origin;
 mod pins;
 mod products;
 mod report;
+mod resend;
 mod snapshot_caches;
+mod spool;
 mod task;
 mod tombstones;
 mod window;
@@ -45,6 +47,7 @@ pub(crate) use gate::{Resource, Turn};
 pub(crate) use inherit::restrict;
 pub(crate) use liveness::Liveness;
 pub(crate) use report::ask_as_node;
+pub(crate) use spool::Spool;
 pub(crate) use task::run;
 
 /// The rules as the last heartbeat brought them, and the queues that they configure.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::Value;
 use tokio::time::Instant;
-use weft_core::access::guard::{Target, UnreadProduct};
+use weft_core::access::guard::UnreadProduct;
 use weft_core::entry::Cred;
 use weft_core::governance::hints::Birth;
 use weft_core::governance::{GovernAnswer, governs};
@@ -14,7 +14,7 @@ use weft_core::namespace::inode::ExtentBody;
 use weft_core::namespace::restrictions::{Inherited, Restriction};
 use weft_core::refusal::Refusal;
 
-use super::{Request, restrict};
+use super::Request;
 use crate::chunk::index::ChunkKey;
 use crate::meta::Group;
 
@@ -80,12 +80,7 @@ impl Request<'_> {
         }
 
         let detail = format!("policy {} from {}", from.policy, from.input);
-        let is_new = restrict(group, self.volume, vec![(dir, Restriction::inheriting(vec![from]))]).await?;
-        let target = Target { epoch: None, ino: dir.ino, name: None };
-        if is_new && let Some(event) = self.event(group, &target, "policy-inherited", detail) {
-            self.enforcer.reporter.push(event);
-        }
-        Ok(())
+        self.restrict_recorded(group, dir.ino, vec![(dir, Restriction::inheriting(vec![from]))], detail).await
     }
 
     async fn read_document(&self, unread: &UnreadProduct) -> Result<Vec<u8>, String> {

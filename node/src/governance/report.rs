@@ -1,20 +1,22 @@
 //! Sends a node's events to the audit trail. Accesses are coalesced and batched; a change is sent at once.
+//! Events leave the queue only for the system group or, if that does not take them, for the [`Spool`].
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use weft_core::governance::audit::{Event, MAX_BATCH};
+use weft_core::governance::audit::{Event, MAX_BATCH, action};
 use weft_core::governance::{Change, GovernAnswer, GovernAsk};
 use weft_core::refusal::Refusal;
 use weft_proto::convert::Envelope;
 use weft_proto::pb::site_server::Site;
 use weft_proto::{pb, status};
 
-use super::Enforcer;
 use super::window::{Access, Window};
+use super::{Enforcer, Spool};
 use crate::site::service::SiteService;
 
 /// Beyond this many unsent events, further accesses are dropped, logged and counted.
@@ -26,23 +28,27 @@ pub(super) struct Reporter {
     window: Mutex<Window>,
     queue: Mutex<VecDeque<Event>>,
     sending: tokio::sync::Mutex<()>,
+    pub(super) spool: Arc<Spool>,
+    spooling: tokio::sync::Mutex<()>,
     /// How many events have left the queue. It changes under the queue's lock.
     sent: AtomicU64,
     /// The value of `sent` from which the trail has every reader.
     readers_end: AtomicU64,
     /// The dropped events that the trail does not mention yet.
     dropped: AtomicU64,
-    /// A flush has sent nothing, and no batch has arrived since.
+    /// A flush has failed, and no batch has arrived since.
     is_stalled: AtomicBool,
 }
 
 impl Reporter {
-    pub(super) fn new(site: SiteService) -> Reporter {
+    pub(super) fn new(site: SiteService, spool: Arc<Spool>) -> Reporter {
         Reporter {
             site,
             window: Mutex::default(),
             queue: Mutex::default(),
             sending: tokio::sync::Mutex::default(),
+            spool,
+            spooling: tokio::sync::Mutex::default(),
             sent: AtomicU64::new(0),
             readers_end: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
@@ -71,11 +77,15 @@ impl Reporter {
         self.sent.load(Ordering::Relaxed) + queue.len() as u64
     }
 
-    /// Waits until the first read in each directory is replicated, unless the system group is down.
-    pub(super) async fn flush_readers(&self) {
-        if !self.is_stalled.load(Ordering::Relaxed) {
-            Box::pin(self.flush_until(self.readers_end.load(Ordering::Relaxed))).await;
-        }
+    /// Waits until the first read in each directory is durable. Readers do not wait for a system group that is down.
+    pub(super) fn flush_readers(&self) -> BoxFuture<'_, Result<(), Refusal>> {
+        let end = self.readers_end.load(Ordering::Relaxed);
+        Box::pin(async move {
+            if !self.is_stalled.load(Ordering::Relaxed) {
+                self.send_until(end).await;
+            }
+            self.spool_until(end).await
+        })
     }
 
     /// Ends the window if it is over, and records its counts.
@@ -86,15 +96,13 @@ impl Reporter {
         if self.dropped.load(Ordering::Relaxed) > 0 && self.has_room() {
             let count = self.dropped.swap(0, Ordering::Relaxed);
             let detail = format!("{count} records are only in a node's log: the system group did not keep up");
-            self.push(Event { time_ms: now * 1000, action: "audit-dropped".into(), detail, ..Event::default() });
+            self.push(Event { time_ms: now * 1000, action: action::DROPPED.into(), detail, ..Event::default() });
         }
     }
 
-    /// Backpressure for the reads that clients report, well before events are dropped. There is none while the system
-    /// group is down: a client may exit before it is back, and this node at least logs and counts what it drops.
+    /// Backpressure for the reads that clients report, well before events are dropped.
     pub(super) fn check_room(&self) -> Result<(), Refusal> {
-        let accepts = self.has_room() || self.is_stalled.load(Ordering::Relaxed);
-        if accepts { Ok(()) } else { Err(Refusal::Busy { retry_after_ms: 200 }) }
+        if self.has_room() { Ok(()) } else { Err(Refusal::Busy { retry_after_ms: 200 }) }
     }
 
     fn has_room(&self) -> bool {
@@ -111,39 +119,78 @@ impl Reporter {
         }
     }
 
-    /// Sends the queued events. Those that cannot be sent in time stay queued, and may then be recorded twice.
-    pub(super) async fn flush(&self) {
-        self.flush_until(self.end()).await;
+    /// Returns once a change's event is durable.
+    pub(super) async fn record(&self, event: Event) -> Result<(), Refusal> {
+        self.push(event);
+        self.flush().await
     }
 
-    async fn flush_until(&self, end: u64) {
-        let before = self.sent.load(Ordering::Relaxed);
-        if before >= end {
+    /// Makes the queued events durable. Those that cannot be sent in time are spooled, and may be recorded twice.
+    pub(super) fn flush(&self) -> BoxFuture<'_, Result<(), Refusal>> {
+        let end = self.end();
+        Box::pin(async move {
+            self.send_until(end).await;
+            self.spool_until(end).await
+        })
+    }
+
+    async fn send_until(&self, end: u64) {
+        if self.sent.load(Ordering::Relaxed) >= end {
             return;
         }
 
         let send_all = async {
             let _alone = self.sending.lock().await;
-            while self.sent.load(Ordering::Relaxed) < end {
-                let batch: Vec<_> = self.queue.lock().iter().take(MAX_BATCH).cloned().collect();
-                let count = batch.len();
-                self.change(Change::Record(batch)).await?;
-                self.dequeue(count);
+            while let Some((batch, after)) = self.next_batch(end) {
+                self.send(batch).await?;
+                self.dequeue(after);
             }
             Ok::<_, Refusal>(())
         };
         let sent = tokio::time::timeout(SEND_TIMEOUT, send_all).await;
         if let failed @ (Err(_) | Ok(Err(_))) = sent {
-            self.is_stalled.store(self.sent.load(Ordering::Relaxed) == before, Ordering::Relaxed);
+            self.is_stalled.store(true, Ordering::Relaxed);
             tracing::debug!(?failed, "failed to send audit events");
         }
     }
 
-    fn dequeue(&self, count: usize) {
+    async fn spool_until(&self, end: u64) -> Result<(), Refusal> {
+        if self.sent.load(Ordering::Relaxed) >= end {
+            return Ok(());
+        }
+
+        let _alone = self.spooling.lock().await;
+        while let Some((batch, after)) = self.next_batch(end) {
+            self.spool.append(batch).await?;
+            self.dequeue(after);
+        }
+        Ok(())
+    }
+
+    /// The head of the queue and the value of `sent` after it, unless that has reached `end`.
+    fn next_batch(&self, end: u64) -> Option<(Vec<Event>, u64)> {
+        let queue = self.queue.lock();
+        let sent = self.sent.load(Ordering::Relaxed);
+        if sent >= end {
+            return None;
+        }
+
+        let batch: Vec<Event> = queue.iter().take(MAX_BATCH).cloned().collect();
+        let after = sent + batch.len() as u64;
+        Some((batch, after))
+    }
+
+    /// Idempotent, since a batch may be spooled while it is being sent.
+    fn dequeue(&self, after: u64) {
         let mut queue = self.queue.lock();
-        queue.drain(..count);
-        self.sent.fetch_add(count as u64, Ordering::Relaxed);
+        let before = self.sent.fetch_max(after, Ordering::Relaxed);
+        queue.drain(..after.saturating_sub(before) as usize);
+    }
+
+    pub(super) async fn send(&self, batch: Vec<Event>) -> Result<(), Refusal> {
+        self.change(Change::Record(batch)).await?;
         self.is_stalled.store(false, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Makes a change in the system group, as this node.
@@ -170,15 +217,21 @@ impl Reporter {
 }
 
 impl Enforcer {
-    /// Ends the window early, and sends all events. For a node that is stopping.
-    pub(crate) fn drain_events(&self) -> BoxFuture<'_, ()> {
+    /// Ends the window early, and makes all events durable. For a node that is stopping.
+    pub(crate) async fn drain_events(&self) {
         // No rules have this version.
         self.reporter.advance(self.clock.now().secs, u64::MAX);
-        Box::pin(self.reporter.flush())
+        if let Err(refusal) = self.reporter.flush().await {
+            tracing::error!(%refusal, "audit events are only in memory");
+        }
     }
 
-    pub(crate) fn log_unsent_events(&self) {
+    /// Notes a clean stop, unless events are lost with it.
+    pub(crate) async fn close_trail(&self) {
         let unsent = self.reporter.queue.lock().clone();
+        if unsent.is_empty() && self.reporter.dropped.load(Ordering::Relaxed) == 0 {
+            self.reporter.spool.mark_stopped().await;
+        }
         for event in unsent {
             tracing::warn!(?event, "an audit event may be lost: the system group did not confirm it before the stop");
         }

@@ -28,7 +28,9 @@ pub(crate) async fn run(enforcer: Arc<Enforcer>, groups: Arc<Groups>, mut stop: 
             tokio::time::sleep(INTERVAL).await;
             let now = enforcer.clock.now().secs;
             enforcer.reporter.advance(now, enforcer.rules().version);
-            enforcer.reporter.flush().await;
+            if let Err(refusal) = enforcer.reporter.flush().await {
+                tracing::warn!(%refusal, "audit events are only in memory");
+            }
             if may_expire(&enforcer.rules().grants, now, enforcer.clock.settled().secs)
                 && enforcer.reporter.leads_the_cluster()
                 && let Err(refusal) = enforcer.reporter.change(Change::Expire).await
@@ -74,6 +76,7 @@ pub(crate) async fn run(enforcer: Arc<Enforcer>, groups: Arc<Groups>, mut stop: 
         () = stopped(&mut stop) => {}
         () = report => {}
         () = recall => {}
+        () = Box::pin(super::resend::run(&enforcer, &groups)) => {}
         () = Box::pin(super::below::reconcile(&enforcer, &groups)) => {}
         () = Box::pin(super::archive::run(&enforcer.reporter, &groups)) => {}
         () = Box::pin(super::holds::follow_purges(&enforcer, &groups)) => {}

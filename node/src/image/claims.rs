@@ -90,7 +90,7 @@ impl Images {
             _ => return Ok(()),
         };
         let what = format!("at the request of site {}", self.site_name(site)?);
-        self.copier.site.leader.note(system, PrincipalId(0), Act::new(event, what)).await;
+        self.copier.site.leader.note(system, PrincipalId(0), Act::new(event, what)).await?;
         Ok(())
     }
 }

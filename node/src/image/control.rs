@@ -22,20 +22,21 @@ const MAX_ID: u64 = 128;
 impl Images {
     pub(super) async fn control(&self, sender: Sender, system: &Group, ask: ImageAsk) -> Result<ImageReply, Refusal> {
         let now = system.now();
+        // A retry may find its act done and not recorded. So the record comes first, or a repeat has one too.
         let note = async |event, what| self.copier.site.leader.note(system, sender.user, Act::new(event, what)).await;
         match ask {
             ImageAsk::Status => {}
             ImageAsk::NoteBackup { backup, began } => {
                 Refusal::check_size("the backup's id", backup.len() as u64, MAX_ID)?;
                 step(system, ImageStep::NoteBackup { began }).await?;
-                note("backup created", format!("backup {backup}")).await;
+                note("backup created", format!("backup {backup}")).await?;
                 return Ok(ImageReply::Done);
             }
             ImageAsk::AllowStandby { site, on } => {
                 let name = self.site_name(site)?;
                 if system.read(import::standbys).await?.contains(&site) != on {
+                    note(if on { "standby allowed" } else { "standby disallowed" }, format!("site {name}")).await?;
                     step(system, ImageStep::AllowStandby { site, on }).await?;
-                    note(if on { "standby allowed" } else { "standby disallowed" }, format!("site {name}")).await;
                 }
                 return Ok(ImageReply::Done);
             }
@@ -57,9 +58,7 @@ impl Images {
             ImageAsk::Standby { site } => {
                 let name = self.site_name(site)?;
                 let (_, is_new) = self.start(system, Supplier::Site(site)).await?;
-                if is_new {
-                    note("standby started", format!("of site {name}")).await;
-                }
+                note(if is_new { "standby started" } else { "standby repeated" }, format!("of site {name}")).await?;
             }
             ImageAsk::FollowWithLoss { site } => {
                 let name = self.site_name(site)?;
@@ -68,14 +67,13 @@ impl Images {
                     true => self.follow_successor(system, site).await?,
                     false => change_role(system, |role| Ok(role.accept_loss(site))).await?,
                 };
-                if after != before {
-                    note("loss accepted", format!("to follow site {name}")).await;
-                }
+                let repeat = if after == before { ", with nothing left to change" } else { "" };
+                note("loss accepted", format!("to follow site {name}{repeat}")).await?;
                 self.start(system, Supplier::Site(site)).await?;
             }
             ImageAsk::Cancel if system.read(Role::read).await?.plan().is_some() => {
+                note("handover cancelled", "the source writes again".into()).await?;
                 change_role(system, |role| Ok(role.abandon_plan())).await?;
-                note("handover cancelled", "the source writes again".into()).await;
             }
             ImageAsk::Cancel => drop(change(system, |known| known.cancel("it was cancelled")).await?),
             ImageAsk::FailOver { site } | ImageAsk::FailOverAndFence { site } => {
@@ -86,17 +84,15 @@ impl Images {
 
                 let was_ending = system.read(import::state).await?.is_some_and(|known| known.ends);
                 change_role(system, |role| role.fail_over(site, fence)).await?;
-                if !was_ending {
-                    note("site failed over", format!("from site {}", self.site_name(site).unwrap_or(site.to_string())))
-                        .await;
-                }
+                let event = if was_ending { "failover repeated" } else { "site failed over" };
+                note(event, format!("from site {}", self.site_name(site).unwrap_or(site.to_string()))).await?;
             }
             ImageAsk::Prepare { site, takeover } => {
                 system.cluster_level().require(FeatureLevel::HANDOVER)?;
                 let name = self.site_name(site)?;
                 if change_role(system, |role| role.prepare(site, takeover, now)).await?.plan().is_some() {
                     let event = if takeover == Takeover::Swap { "switchover started" } else { "failover started" };
-                    note(event, format!("from site {name}")).await;
+                    note(event, format!("from site {name}")).await?;
                 }
             }
             ImageAsk::Contact { site } => return self.contact(site).await.map(ImageReply::Claim),
@@ -160,11 +156,12 @@ impl Images {
 
         let (import, is_new) = self.start(system, Supplier::Backup(backup)).await?;
         if !is_new {
+            self.copier.site.leader.note(system, sender.user, Act::new("restore repeated", what)).await?;
             return Ok(ImageReply::Started { import, layout: Layout::default() });
         }
 
         let layout = self.begin(system, import.round, image, owners).await?;
-        self.copier.site.leader.note(system, sender.user, Act::new("restore started", what)).await;
+        self.copier.site.leader.note(system, sender.user, Act::new("restore started", what)).await?;
         Ok(ImageReply::Started { import, layout })
     }
 

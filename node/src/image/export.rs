@@ -161,7 +161,7 @@ impl Images {
             let what = format!("the records and data of metadata group {}", group.id());
             match group.id() {
                 GroupId::SYSTEM => {
-                    leader.note(group, sender.user, Act::new("backup started", "all volumes".into())).await
+                    leader.note(group, sender.user, Act::new("backup started", "all volumes".into())).await?
                 }
                 _ => leader.trust_admin.audit.changed("backup started", sender.user, what),
             }

@@ -263,6 +263,7 @@ impl MetaService {
         let mut notes = Vec::new();
         let mut events = Vec::new();
         let mut moved = Vec::new();
+        let mut removals = guard::Removals::default();
         let mut _turn = None;
         if let Some(request) = &request {
             _turn = request.turn_for(&parsed.op).await?;
@@ -273,6 +274,9 @@ impl MetaService {
             if let Some(reply) = reply {
                 note(&reply);
                 request.audit(&group, &notes, guard::target_of(Err(&parsed.op)), reply.as_ref().err());
+                if reply.is_ok() {
+                    Box::pin(request.record_applied(&group, &caller.cred, &parsed.op)).await?;
+                }
                 return Ok(convert::apply_reply(&reply?.for_level(client_level)));
             }
             if with_timeout(limit, Box::pin(request.label(&group, &caller.cred, &parsed.op))).await? {
@@ -281,6 +285,7 @@ impl MetaService {
             with_timeout(limit, Box::pin(request.check_protection(&group, &mut caller.cred, &parsed.op))).await?;
             with_timeout(limit, Box::pin(request.screen_locks(&group, &caller.cred, &mut parsed.op))).await?;
             moved = with_timeout(limit, Box::pin(request.keep_covered(&group, &caller.cred, &parsed.op))).await?;
+            removals = request.removals(&group, &caller.cred, &parsed.op)?;
             events = request.change_events(&group, &caller.cred, &parsed.op);
         }
         if let Some(refusal) = disk_space::shortage(&self.groups, &group, &parsed.op) {
@@ -288,6 +293,11 @@ impl MetaService {
             let answered = with_timeout(limit, group.read(|view| machine::answered(view, &caller))).await?;
             let reply = answered.unwrap_or(Err(refusal));
             note(&reply);
+            if let Some(request) = &request
+                && reply.is_ok()
+            {
+                Box::pin(request.record_applied(&group, &caller.cred, &parsed.op)).await?;
+            }
             return Ok(convert::apply_reply(&reply?.for_level(client_level)));
         }
         // Renew before proposing, so that a new lease or lock does not look expired.
@@ -313,6 +323,9 @@ impl MetaService {
         let published = events.iter().find_map(|event| governance::published(event, &parsed.op));
         group.activity().note_mutation(&parsed.op);
         let leasing = parsed.op.asks_for_leases().then(|| Box::new((caller.clone(), parsed.op.clone())));
+        // A new leader may not have applied the creation of the ledger yet.
+        let may_lack_events = events.is_empty() && !parsed.op.switches().is_empty();
+        let switching = may_lack_events.then(|| Box::new((caller.cred.clone(), parsed.op.clone())));
         let command = Command::Op { volume: parsed.volume, op: parsed.op };
         // Below that level there are no fences.
         let is_fenced = fence_version > 0 && group.level()? >= FeatureLevel::REFERENCES;
@@ -320,6 +333,7 @@ impl MetaService {
         let mut outcome = group.propose_fenced(Some(caller), command, fence_version, limit).await;
         note(&outcome);
         if let Some(request) = &request {
+            request.note_removed(&group, removals);
             request.recall_moved(&group, moved);
             if let Some(leasing) = leasing {
                 let (caller, op) = *leasing;
@@ -327,14 +341,18 @@ impl MetaService {
             }
             request.audit(&group, &notes, target, outcome.as_ref().err());
             if let Some(copied) = copied.filter(|_| outcome.is_ok()) {
-                Box::pin(request.record_copy(&group, copied)).await;
+                Box::pin(request.record_copy(&group, copied)).await?;
             }
             if let Some((ledger, version)) = published.filter(|_| outcome.is_ok()) {
                 Box::pin(request.note_version(&group, ledger, version)).await;
             }
             if outcome.is_ok() {
+                if let Some(switching) = switching {
+                    let (cred, op) = *switching;
+                    events = request.change_events(&group, &cred, &op);
+                }
                 for event in events {
-                    request.record(event).await;
+                    request.record(event).await?;
                 }
             }
         }
@@ -603,7 +621,7 @@ impl MetaService {
         let what = format!("{soft}{max_bytes} bytes and {max_inodes} files, 0 for none");
         self.note("volume limited", envelope.cred.principal, volume, &what);
         if let Some(request) = request {
-            request.record_act(&*self.group(GroupId(wire.group))?, "volume-limited", what).await;
+            request.record_act(&*self.group(GroupId(wire.group))?, "volume-limited", what).await?;
         }
         Ok(pb::LimitReply {})
     }

@@ -193,7 +193,7 @@ impl SessionService {
         self.audit.changed("session ended", by, what.clone());
         let volume = volumes.iter().min_by_key(|volume| volume.deleting).map_or(0, |volume| volume.id.0);
         if let Some(request) = self.enforcer.request(&who, wire.envelope.as_ref(), volume) {
-            request.record_act(&group, "session-ended", what).await;
+            request.record_act(&group, "session-ended", what).await?;
         }
 
         tokio::time::sleep_until(leases_expire.max(locks_expire)).await;

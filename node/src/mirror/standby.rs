@@ -295,7 +295,7 @@ impl Standby {
                 .site
                 .leader
                 .note(system, Default::default(), Act::new(event, format!("from site {}", source.name)))
-                .await;
+                .await?;
         }
 
         self.new_marks = None;

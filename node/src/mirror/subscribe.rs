@@ -180,7 +180,7 @@ impl Mirrors {
         };
 
         leader.propose(system, command).await?;
-        leader.note(system, Default::default(), act).await;
+        leader.note(system, Default::default(), act).await?;
         Ok(())
     }
 }

@@ -78,12 +78,19 @@ pub(super) async fn run(
     settings.advertise = settings.advertised(&grpc_port.addr);
     let peers = Peers::new(env.dial.clone(), saved.map.clone());
 
+    let spool = governance::Spool::open(env.disk.clone(), saved.identity.node).await;
+    let spool = spool.map_err(|error| StartError::Open { what: "the audit spool", why: error.to_string() })?;
     let stores = Stores::open(&settings, &env, &saved, &peers).await?;
     let components = Components::new(settings, env, &saved, &security, peers, stores, tiers);
 
+    // Only users' accesses are batched.
+    if components.groups.is_some() && components.key_store.is_some() {
+        spool.mark_running().await;
+    }
+
     let (stop, stop_seen) = watch::channel(false);
     let router = components.router();
-    let leader_services = components.leader_services();
+    let leader_services = components.leader_services(spool);
     let router = components.add_metadata_services(router, &leader_services);
 
     let mut tasks = Tasks { set: JoinSet::new(), stop: stop_seen };
@@ -372,7 +379,7 @@ impl Components {
             )
     }
 
-    fn leader_services(&self) -> LeaderServices {
+    fn leader_services(&self, spool: Arc<governance::Spool>) -> LeaderServices {
         let copier = Copier {
             map: self.map.clone(),
             peers: self.peers.clone(),
@@ -381,7 +388,8 @@ impl Components {
             site: self.site.clone(),
             storage: self.storage.clone(),
         };
-        let enforcer = Enforcer::new(self.site.clone(), copier.clone(), self.env.clock.clone());
+        self.site.leader.spool.get_or_init(|| spool.clone());
+        let enforcer = Enforcer::new(self.site.clone(), copier.clone(), self.env.clock.clone(), spool);
         let images = self.groups.as_ref().map(|groups| Images::new(groups.clone(), copier.clone()));
         LeaderServices { enforcer, copier, images }
     }

@@ -9,19 +9,21 @@ use tokio::time::Instant;
 use weft_core::broken::{self, Variant};
 use weft_core::entry::Command;
 use weft_core::governance::Change;
-use weft_core::governance::audit::Event;
+use weft_core::governance::audit::{Event, action};
 use weft_core::ids::{NodeId, PrincipalId, ReplicaId, SiteId, TenantId};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::{MAX_CLIENT_IDS, MAX_CLONE_DEPTH};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
-use weft_core::site::{ClusterMap, Node, NodeJoin, SiteCommand, SiteOutcome, Volume, VolumeState, access_keys};
+use weft_core::site::{
+    ClusterMap, Node, NodeJoin, NodeStatus, SiteCommand, SiteOutcome, Volume, VolumeState, access_keys,
+};
 use weft_proto::trust::Fingerprint;
 
 use super::failure_detector::{FailureDetector, Heartbeat, Liveness};
 use super::standby_check::StandbyCheck;
 pub use crate::deprecated::site_lead::*;
-use crate::governance::origin;
+use crate::governance::{Spool, origin};
 use crate::map::SharedMap;
 use crate::meta::Group;
 use crate::peers::Peers;
@@ -76,6 +78,8 @@ pub struct ClusterLeader {
     pub(crate) generations: OnceLock<Arc<Generations>>,
     /// Connections to the other nodes, once this node has them.
     pub(crate) peers: OnceLock<Peers>,
+    /// For the records that the system group does not take, once this node has opened it.
+    pub(crate) spool: OnceLock<Arc<Spool>>,
     lease: Duration,
     /// How long a node must be down before it is replaced.
     pub(super) repair_after: Duration,
@@ -99,6 +103,7 @@ impl ClusterLeader {
             map,
             generations: OnceLock::new(),
             peers: OnceLock::new(),
+            spool: OnceLock::new(),
             lease,
             repair_after,
             trust_admin,
@@ -106,15 +111,33 @@ impl ClusterLeader {
         }
     }
 
-    /// Writes a user's act to the audit log and to the replicated audit trail. It is done, so this does not fail.
-    pub(crate) async fn note(&self, group: &Group, by: PrincipalId, act: Act) {
+    /// Writes a user's act to the audit log, and to the replicated audit trail or else the spool.
+    pub(crate) async fn note(&self, group: &Group, by: PrincipalId, act: Act) -> Result<(), Refusal> {
         self.log(by, &act);
 
-        let record = async { self.record(group, self.event_of(group, by, &act)?).await };
-        if let Err(refusal) = record.await {
-            let event = act.event;
-            tracing::error!(%refusal, event, "an act may be only in this node's audit log, and not in the trail");
+        // The users cannot be read while the group applies an image.
+        let number = if by.0 == 0 { String::new() } else { format!("user number {by}") };
+        let event = self.event_of(group, by, &act).unwrap_or_else(|_| self.event_by(group, number, &act));
+        self.record_or_spool(group, event).await
+    }
+
+    async fn record_or_spool(&self, group: &Group, event: Event) -> Result<(), Refusal> {
+        let Err(refusal) = self.record(group, event.clone()).await else { return Ok(()) };
+        let spool = self.spool.get().ok_or(refusal)?;
+        spool.append(vec![event]).await
+    }
+
+    /// A node that leaves without being drained never sends its spool, nor reports an unclean stop.
+    async fn note_lost(&self, group: &Group, node: Option<Node>) -> Result<(), Refusal> {
+        let Some(node) = node else { return Ok(()) };
+        let is_drained = node.draining && node.status != NodeStatus::Away;
+        if is_drained || !node.meta || self.trust_admin.keeper.is_none() || group.level()? < FeatureLevel::REFERENCES {
+            return Ok(());
         }
+
+        let time_ms = self.trust_admin.clock.now().millis();
+        let detail = format!("node {} is gone, with any records that it had not sent", node.id);
+        self.record_or_spool(group, Event { time_ms, action: action::GAP.into(), detail, ..Event::default() }).await
     }
 
     /// Writes a user's act to this node's audit log.
@@ -125,15 +148,19 @@ impl ClusterLeader {
     /// A user's act, as the replicated audit trail has it.
     pub(super) fn event_of(&self, group: &Group, by: PrincipalId, act: &Act) -> Result<Event, Refusal> {
         let user = group.read_local(|view| access_keys::user(view, by))?.map(|user| user.principal.name);
+        Ok(self.event_by(group, user.unwrap_or_default(), act))
+    }
+
+    fn event_by(&self, group: &Group, user: String, act: &Act) -> Event {
         let event = Event {
             time_ms: self.trust_admin.clock.now().millis(),
-            user: user.unwrap_or_default(),
+            user,
             tenant: act.tenant,
             action: act.event.replace(' ', "-"),
             detail: act.what.clone(),
             ..Event::default()
         };
-        Ok(event.with_origin(&origin::current(group)).bounded())
+        event.with_origin(&origin::current(group)).bounded()
     }
 
     /// Writes an act of a node's operator to the audit log and to the replicated audit trail.
@@ -269,8 +296,10 @@ impl ClusterLeader {
                 why: format!("node {node} sent a heartbeat recently: stop it first, or drain it"),
             });
         }
+        let removed = self.map.get().nodes.iter().find(|known| known.id == node).cloned();
         // The control loop clears the pending eviction.
         self.propose(group, command).await?;
+        Box::pin(self.note_lost(group, removed)).await?;
         Ok(self.map.get())
     }
 
@@ -281,7 +310,12 @@ impl ClusterLeader {
     pub async fn join(&self, group: &Group, join: NodeJoin) -> Result<(NodeId, SiteId, String), Refusal> {
         self.must_not_run(&join)?;
         self.must_be_free(&join).await?;
-        match self.propose(group, SiteCommand::Join(join)).await? {
+
+        let map = self.map.get();
+        let replaced = map.nodes.iter().find(|node| node.addr == join.addr && node.incarnation != join.incarnation);
+        let outcome = self.propose(group, SiteCommand::Join(join)).await?;
+        Box::pin(self.note_lost(group, replaced.cloned())).await?;
+        match outcome {
             SiteOutcome::Joined { node, site } => Ok((node, site, self.map.get().name.clone())),
             other => Err(unexpected(&other)),
         }

@@ -39,7 +39,7 @@ pub(super) fn skip_numbers<'a>(
     Box::pin(async move {
         leader.propose(system, system.advance().number_skip()).await?;
         let reply = latest(system).await?;
-        leader.note(system, envelope.cred.principal, Act::new("numbers skipped", reply.skipped.to_string())).await;
+        leader.note(system, envelope.cred.principal, Act::new("numbers skipped", reply.skipped.to_string())).await?;
         Ok(reply)
     })
 }

@@ -61,7 +61,7 @@ pub(super) fn promote<'a>(
         let act = Act::new("volume promoted", what).in_tenant(volume.tenant);
         if group.level()? < FeatureLevel::REFERENCES {
             propose_and_distribute(leader, group, SiteCommand::PromoteVolume { volume: volume.id, name }).await?;
-            leader.note(group, by, act).await;
+            leader.note(group, by, act).await?;
             return Ok(pb::PromoteVolumeReply::default());
         }
 

@@ -44,7 +44,7 @@ pub(super) fn set_replication<'a>(
 
         let what = named.map_or("all volumes".into(), |volume| format!("volume {} ({})", volume.name, volume.id));
         let act = Act::new("replication changed", format!("{what}: {replication} replicas"));
-        leader.note(group, envelope.cred.principal, act).await;
+        leader.note(group, envelope.cred.principal, act).await?;
         Ok(pb::SetReplicationReply { map_version: leader.map().version })
     })
 }

@@ -530,7 +530,7 @@ fn create_volume<'a>(
         let origin = origin.map(|name| format!(", a clone of {name}")).unwrap_or_default();
         let act =
             Act::new("volume made", format!("volume {name} ({id}) of tenant {tenant}{origin}")).in_tenant(*tenant);
-        leader.note(group, envelope.cred.principal, act).await;
+        leader.note(group, envelope.cred.principal, act).await?;
         Ok(pb::CreateVolumeReply {
             volume: volume.id.0,
             space: volume.space.0,
@@ -564,7 +564,7 @@ fn delete_volume<'a>(
         let kept = if is_kept { "; it can be undeleted" } else { "" };
         let what = format!("volume {} ({}){lost}{kept}", volume.name, volume.id);
         let act = Act::new("volume deleted", what).in_tenant(volume.tenant);
-        leader.note(group, envelope.cred.principal, act).await;
+        leader.note(group, envelope.cred.principal, act).await?;
 
         Ok(promotion::fence_deleted(leader, group, &volume).await)
     })
@@ -617,7 +617,7 @@ fn drain_node<'a>(
     Box::pin(async move {
         let map = leader.drain_node(group, NodeId(request.node), request.on).await?;
         let event = if request.on { "node drained" } else { "node takes part again" };
-        leader.note(group, envelope.cred.principal, Act::new(event, format!("node {}", request.node))).await;
+        leader.note(group, envelope.cred.principal, Act::new(event, format!("node {}", request.node))).await?;
         Ok(pb::DrainNodeReply { map: newer(&map, 0) })
     })
 }
@@ -632,7 +632,7 @@ fn remove_node<'a>(
         let map = leader.remove_node(group, NodeId(request.node), request.force).await?;
         let force = if request.force { ", by force" } else { "" };
         let act = Act::new("node removed", format!("node {}{force}", request.node));
-        leader.note(group, envelope.cred.principal, act).await;
+        leader.note(group, envelope.cred.principal, act).await?;
         Ok(pb::RemoveNodeReply { map: newer(&map, 0) })
     })
 }

@@ -45,7 +45,7 @@ pub(super) fn trash<'a>(
                 leader.propose(group, SiteCommand::Trash(TrashCommand::SetRetention { seconds })).await?;
                 leader
                     .note(group, by, Act::new("retention set", format!("deleted volumes are kept for {seconds} s")))
-                    .await;
+                    .await?;
             }
             Some(Ask::Undelete(pb::Undelete { volume, name })) => {
                 check_volume_name(&name)?;
@@ -53,7 +53,7 @@ pub(super) fn trash<'a>(
                 let what = format!("volume {name} ({})", volume.id);
                 let undelete = TrashCommand::Undelete { volume: volume.id, name };
                 propose_and_distribute(leader, group, SiteCommand::Trash(undelete)).await?;
-                leader.note(group, by, Act::new("volume undeleted", what).in_tenant(volume.tenant)).await;
+                leader.note(group, by, Act::new("volume undeleted", what).in_tenant(volume.tenant)).await?;
             }
         }
 

@@ -43,9 +43,17 @@ pub(super) fn upgrade<'a>(
         if !blockers.is_empty() {
             return Ok(pb::UpgradeReply { level: current.0, blockers: blockers.into_iter().map(Into::into).collect() });
         }
-        group.propose_within(None, Command::RaiseFeatureLevel(target.0), PROPOSE_TIMEOUT).await?;
+
+        // The record comes first if there is a trail, because a retry may find nothing left to do.
         let act = Act::new("cluster upgraded", format!("feature level {current} to {target}"));
-        leader.note(group, envelope.cred.principal, act).await;
+        let raise = Command::RaiseFeatureLevel(target.0);
+        if current >= FeatureLevel::GOVERNANCE {
+            leader.note(group, envelope.cred.principal, act).await?;
+            group.propose_within(None, raise, PROPOSE_TIMEOUT).await?;
+        } else {
+            group.propose_within(None, raise, PROPOSE_TIMEOUT).await?;
+            leader.note(group, envelope.cred.principal, act).await?;
+        }
         Ok(pb::UpgradeReply { level: target.0, blockers: Vec::new() })
     })
 }

@@ -144,13 +144,14 @@ fn accept_chunk_loss<'a>(
         let mut pgs = lost_chunks::continue_without(&map, &lost);
         pgs.extend(leader.reverted.continue_without(&map, &lost));
         for some in pgs.chunks(MAX_CHANGES).filter(|_| !request.dry_run) {
+            // The record comes first, because a retry may find nothing left to do.
+            let act = Act::new("chunk loss accepted", format!("{} placement groups", some.len()));
+            leader.note(group, envelope.cred.principal, act).await?;
             match leader.propose(group, SiteCommand::SetPgs { pgs: some.to_vec() }).await {
                 // The planner has changed one of them meanwhile.
                 Err(Refusal::StalePlacement { .. }) => return Err(Refusal::Busy { retry_after_ms: 100 }),
                 proposed => proposed?,
             };
-            let act = Act::new("chunk loss accepted", format!("{} placement groups", some.len()));
-            leader.note(group, envelope.cred.principal, act).await;
         }
         Ok(pb::AcceptChunkLossReply { pgs: pgs.iter().map(|pg| pg.id.0).collect() })
     })

@@ -191,7 +191,7 @@ impl StorageService {
         let act = self.act(&group.read_local(Directory::read)?, &command);
         self.leader.propose(group, SiteCommand::Storage(Box::new(command))).await?;
         if let Some(act) = act {
-            self.leader.note(group, by, act).await;
+            self.leader.note(group, by, act).await?;
         }
         Ok(())
     }

@@ -102,7 +102,7 @@ impl Keys<'_> {
 
         let entry = Entry { key, terms, owner };
         self.store(&entry).await?;
-        self.note("access key created", &entry).await;
+        self.note("access key created", &entry).await?;
         self.with_secret(&entry)
     }
 
@@ -176,7 +176,7 @@ impl Keys<'_> {
     async fn revoke(&self, id: u64) -> Result<pb::AccessKey, Refusal> {
         let entry = self.find(id, may_manage)?;
         self.leader.propose(self.group, SiteCommand::Key(KeyCommand::Revoke { id })).await?;
-        self.note(if entry.terms.is_session { "signed out" } else { "access key revoked" }, &entry).await;
+        self.note(if entry.terms.is_session { "signed out" } else { "access key revoked" }, &entry).await?;
         self.describe(&entry)
     }
 
@@ -245,11 +245,11 @@ impl Keys<'_> {
         Ok(self.group.level()? >= FeatureLevel::SIGN_IN)
     }
 
-    async fn note(&self, event: &'static str, entry: &Entry) {
+    async fn note(&self, event: &'static str, entry: &Entry) -> Result<(), Refusal> {
         let owner = entry.owner.as_ref().map(|owner| owner.principal.clone()).unwrap_or_default();
         let kind = if entry.terms.is_session { "session" } else { "key" };
         let what = format!("{kind} WEFT{:016X} of user {} ({})", entry.key.id, owner.name, entry.key.user);
-        self.leader.note(self.group, self.cred.principal, Act::new(event, what).in_tenant(owner.tenant)).await;
+        self.leader.note(self.group, self.cred.principal, Act::new(event, what).in_tenant(owner.tenant)).await
     }
 
     fn describe(&self, entry: &Entry) -> Result<pb::AccessKey, Refusal> {

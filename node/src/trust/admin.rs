@@ -92,7 +92,7 @@ pub(crate) fn trust<'a>(
         match ask {
             Ask::AddUser(add) => {
                 let reply = add_user(leader, group, add).await?;
-                note_user("user added", &first_user(&reply)?).await;
+                note_user("user added", &first_user(&reply)?).await?;
                 Ok(reply)
             }
             Ask::RenewUser(add) => {
@@ -102,7 +102,7 @@ pub(crate) fn trust<'a>(
                 check_is_local(group, &name).await?;
                 let command = TrustCommand::RenewUser { name, until };
                 let reply = certify_user(leader, group, command, &add.public_key, until).await?;
-                note_user("user renewed", &first_user(&reply)?).await;
+                note_user("user renewed", &first_user(&reply)?).await?;
                 Ok(reply)
             }
             Ask::RecoverAdmin(ask) => super::recover_admin::handle(leader, group, by, ask).await,
@@ -114,7 +114,7 @@ pub(crate) fn trust<'a>(
                 let TrustOutcome::User(user) = change(leader, group, TrustCommand::RevokeUser { name }).await? else {
                     return Err(unexpected());
                 };
-                note_user("user revoked", &user.principal).await;
+                note_user("user revoked", &user.principal).await?;
                 Ok(pb::TrustReply { users: vec![user_to_wire(&user)], ..pb::TrustReply::default() })
             }
             Ask::ListUsers(_) => {
@@ -123,20 +123,20 @@ pub(crate) fn trust<'a>(
             }
             Ask::AddTokenS(seconds) => {
                 let token = add_token(leader, group, seconds).await?;
-                note("join token made", format!("{token:?}")).await;
+                note("join token made", format!("{token:?}")).await?;
                 Ok(pb::TrustReply { token: token.encode().to_string(), ..pb::TrustReply::default() })
             }
             Ask::RotateKeys(_) => {
                 record(group).await?.may_add_key(trust_admin.now())?;
                 change(leader, group, TrustCommand::AddKey { secret: random_secret(&*trust_admin.dice) }).await?;
-                note("key of capabilities made", String::new()).await;
+                note("key of capabilities made", String::new()).await?;
                 Ok(pb::TrustReply::default())
             }
             Ask::ReplaceKeys(_) => {
                 for _ in 0..trust::LIVE_KEYS {
                     change(leader, group, TrustCommand::AddKey { secret: random_secret(&*trust_admin.dice) }).await?;
                 }
-                note("keys of capabilities replaced", String::new()).await;
+                note("keys of capabilities replaced", String::new()).await?;
                 Ok(pb::TrustReply::default())
             }
             Ask::RotateAuthority(_) => {
@@ -146,7 +146,7 @@ pub(crate) fn trust<'a>(
                 let created = authority::make(site, now, record.authorities.last()).map_err(unsigned)?;
                 let what = format!("authority {}", created.number);
                 change(leader, group, TrustCommand::AddAuthority(created)).await?;
-                note("authority made", what).await;
+                note("authority made", what).await?;
                 Ok(pb::TrustReply::default())
             }
             Ask::ShowSite(_) => {
@@ -163,12 +163,12 @@ pub(crate) fn trust<'a>(
                 peer_ca(leader, group).await?;
                 let what = format!("site {} ({}) at {}", peer.name, peer.site, peer.addrs.join(", "));
                 leader.propose(group, SiteCommand::Peer(PeerCommand::Trust(peer))).await?;
-                note("site trusted", what).await;
+                note("site trusted", what).await?;
                 Ok(pb::TrustReply::default())
             }
             Ask::ForgetSite(site) => {
                 leader.propose(group, SiteCommand::Peer(PeerCommand::Forget(SiteId(site)))).await?;
-                note("site trusted no more", format!("site {site}")).await;
+                note("site trusted no more", format!("site {site}")).await?;
                 Ok(pb::TrustReply::default())
             }
             Ask::DropAuthorities(_) => {
@@ -181,7 +181,7 @@ pub(crate) fn trust<'a>(
                     )));
                 }
                 change(leader, group, TrustCommand::DropAuthorities).await?;
-                note("former authorities dropped", String::new()).await;
+                note("former authorities dropped", String::new()).await?;
                 Ok(pb::TrustReply::default())
             }
         }

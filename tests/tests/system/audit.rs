@@ -119,4 +119,11 @@ fn a_node_sends_its_records_before_it_stops() {
     cluster.nodes[0].start();
     cluster.wait_healthy();
     assert_eq!(users(&admin, "delete", "/v/f"), ["admin"]);
+    assert!(!admin.run("weft audit").contains("audit-gap"));
+
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start();
+    cluster.wait_healthy();
+    wait_for("the gap", || admin.run("weft audit").contains("audit-gap"));
+    assert!(admin.run("weft audit --path /v 2>&1").contains("may have lost records"));
 }

@@ -191,7 +191,7 @@ pub enum VolumeAsk {
     MatchPaths { paths: Vec<String>, cursor: Bytes },
     /// `Done`. Audits the caller's reads, each as a directory and an inode in it. Nodes before feature level 12 lack it.
     ReportReads { epoch: Option<Epoch>, reads: Vec<(Ino, Ino)> },
-    /// As `ReportReads`, for a handle's first read, which waits for it. ESTALE if the trail cannot name its directory.
+    /// As `ReportReads`, for a handle's first read, which waits for it. ESTALE if its version or snapshot is gone.
     ReportFirstRead { epoch: Option<Epoch>, dir: Ino, ino: Ino, is_sealed: bool },
 }
 

@@ -122,16 +122,29 @@ fn an_open_file_escapes_neither_an_erasure_nor_the_trail() {
     let shell = cluster.shell();
     shell.run(
         "weft volume create v; weft mkdir -p /v/risk/raw; seq 9999 >f; weft put f /v/risk/raw/f
-        weft policy create p --read p --write p; weft policy attach p /v/risk
-        weft dataset publish f /v/d; weft snapshot create v@s",
+        weft mkdir /v/risk/new /v/tmp /v/old; weft put f /v/tmp/f; weft put f /v/risk/link",
     );
     let mount = cluster.mount();
+    std::fs::hard_link(mount.path.join("v/risk/link"), mount.path.join("v/old/link")).unwrap();
+    shell.run(
+        "weft rm -r /v/old; weft policy create p --read p --write p; weft policy attach p /v/risk
+        weft dataset publish f /v/d; weft snapshot create v@s",
+    );
     let open = |path: &str| File::open(mount.path.join(path)).unwrap();
     let is_readable = |file: &File| file.read_exact_at(&mut [0; 16], 0).is_ok();
 
-    let unread = open("v/risk/raw/f");
-    shell.run("weft rm -r /v/risk/raw");
-    assert!(!is_readable(&unread));
+    let unread = [open("v/risk/raw/f"), open("v/tmp/f")];
+    let created = File::create_new(mount.path.join("v/risk/new/f")).unwrap();
+    created.write_all_at(&[1; 16], 1 << 20).unwrap();
+    created.sync_all().unwrap();
+    shell.run("weft rm -r /v/risk/raw; weft rm -r /v/risk/new; weft rm -r /v/tmp");
+    assert!(unread.iter().all(is_readable) && is_readable(&created));
+    wait_for("the read", || shell.run("weft audit --path /v/risk/raw").contains(" read "));
+    let reads = shell.run("weft audit | grep ' read '");
+    assert!(!reads.contains("/v/#") && !reads.contains("/v/risk/#") && !reads.contains("/v/tmp"), "{reads}");
+
+    shell.run("weft cat /v/risk/link");
+    wait_for("the link's read", || shell.run("weft audit --path /v/risk/link").contains(" read "));
 
     let cached = open("v/.snapshot/s/d/1/f");
     assert!(is_readable(&cached));

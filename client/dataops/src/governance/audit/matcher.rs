@@ -35,7 +35,7 @@ pub(super) struct Matcher<'a> {
 #[derive(Default)]
 pub(super) struct Doubts {
     unnamed: UnnamedReads,
-    warnings: BTreeSet<&'static str>,
+    pub(super) warnings: BTreeSet<&'static str>,
 }
 
 impl Doubts {
@@ -205,6 +205,9 @@ fn read_outside<T>(events: &[(T, Event)], space: SpaceId, dir: InodeId) -> Vec<I
 
 /// Why a read that does not match may still be one of the subject.
 fn doubt_in_space(event: &Event, anchor: &Anchor) -> Option<&'static str> {
+    if inodes_of(event).first().is_some_and(|top| event.path.starts_with(&format!("/#{}", top.ino))) {
+        return Some(warnings::UNPLACED);
+    }
     if event.path.is_empty() || inodes_of(event).len() < without_snapshot(&event.path).depth() {
         return Some(warnings::UNIDENTIFIED);
     }

@@ -15,6 +15,7 @@ use weft_client::VolumeId;
 use weft_client::fs::Fs;
 use weft_client::governance::{Event, action};
 use weft_core::governance::audit::RING_EVENTS;
+use weft_core::site::NodeStatus;
 
 pub use self::follow::{Cursor, Followed, Follower};
 use self::matcher::{Doubts, Matcher};
@@ -143,6 +144,9 @@ pub async fn search(fs: &Fs, filter: &Filter) -> Result<Findings> {
     }
 
     let mut warnings = selector.doubts.warnings();
+    if fs.client().cluster_map().nodes.iter().any(|node| node.meta && node.status == NodeStatus::Away) {
+        warnings.push(warnings::NODE_DOWN);
+    }
     if !standbys.sites.is_empty() {
         warnings.push(warnings::STANDBYS);
     }
@@ -239,6 +243,9 @@ impl Selector {
     /// Each event keeps its tag.
     async fn select<T>(&mut self, fs: &Fs, mut events: Vec<(T, Event)>) -> Result<Vec<(T, Event)>> {
         let since_ms = self.since_ms(fs).await?;
+        if events.iter().any(|(_, event)| event.time_ms >= since_ms && event.is_gap()) {
+            self.doubts.warnings.insert(warnings::GAP);
+        }
         events.retain(|(_, event)| event.time_ms >= since_ms && self.filter.admits(event));
 
         Box::pin(self.place_all(fs, &mut events)).await?;

@@ -22,3 +22,8 @@ pub(super) const DEFERRED: &str =
     "this read-only cluster's own records have no cursors yet: search without --follow and --cursor to get them";
 pub(super) const DEFERRED_FULL: &str =
     "this read-only cluster has no room for more records of its own, and drops the oldest";
+pub(super) const GAP: &str = "a node may have lost records in this time: \
+    a search without filters shows when, as audit-gap or audit-dropped";
+pub(super) const NODE_DOWN: &str = "a node is down, and may hold further records: search again when it is back";
+pub(super) const UNPLACED: &str = "some files of this volume were read after their directory was removed, and may \
+    have been here: see the `open` records of this path, and the reads of #INODE in the volume's root";

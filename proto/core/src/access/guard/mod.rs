@@ -9,6 +9,7 @@ mod callers;
 mod copies;
 mod edit;
 mod erased;
+mod former;
 mod index;
 mod inheritance;
 mod ledger;
@@ -54,6 +55,7 @@ pub use copies::{
 pub use edit::{Edit, Mirrored, for_mirror};
 pub(crate) use erased::check_write;
 pub use erased::{ErasedPage, ErasureFilter};
+pub use former::{PlaceMemory, Removals};
 pub use index::BindingCache;
 pub use ledger::{
     LedgerFacts, dependents_of, ledger_facts, links_to, may_have_dependent, moved_aliases, version_birth, version_named,
@@ -117,6 +119,7 @@ pub struct Judge<'a> {
     guard: &'a Guard,
     subject: Subject<'a>,
     cache: Option<&'a BindingCache>,
+    memory: Option<&'a PlaceMemory>,
     index: OnceCell<Arc<Index>>,
     summary: OnceCell<(SpaceId, RestrictionSummary)>,
     /// The names of the strict policies.
@@ -163,6 +166,7 @@ impl<'a> Judge<'a> {
             guard,
             subject,
             cache: None,
+            memory: None,
             index: OnceCell::new(),
             summary: OnceCell::new(),
             strict: &[],

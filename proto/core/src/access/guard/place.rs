@@ -129,6 +129,13 @@ impl Judge<'_> {
         let target = Target { epoch, ino, name: None };
         let mut restrictions = self.restrictions_of(&chain)?;
         restrictions.extend(self.of_version_file(&layers, volume, &chain)?);
+        if let Some(former) = self.memory.and_then(|memory| memory.former_dir(volume, &chain)) {
+            // Policies may have been attached above it since.
+            let survivor = self.place_in(volume, epoch, former.survivor(&layers, volume)?)?;
+            let policies = &former.policies | &survivor.policies;
+            restrictions.extend(former.restrictions.iter().cloned().chain(survivor.restrictions));
+            return Ok(Place { target, chain, above: policies.clone(), policies, ways: Vec::new(), restrictions });
+        }
         if chain.last().is_none_or(|(top, _)| *top != Ino::ROOT) {
             // Its directory is gone, and could have been under any of them.
             let policies = self.all_policies()?;

@@ -58,7 +58,7 @@ fn find(view: &dyn View, volume: VolumeId, target: &Target) -> Result<ReadFacts,
 }
 
 impl Judge<'_> {
-    /// Whether a read belongs in the trail, but its directory is gone, so that no search by path would find it.
+    /// Whether a file's version or snapshot is gone, so that no search by path would find a read of it.
     ///
     /// # Errors
     /// The store failed.
@@ -76,8 +76,7 @@ impl Judge<'_> {
 
         let reaches_root = place.chain.last().is_some_and(|(top, _)| *top == Ino::ROOT);
         let has_lost_dir = place.chain.iter().any(|(_, inode)| inode.kind == Kind::Directory && inode.nlink == 0);
-        let is_audited = is_sealed || !place.deciding(Right::Read).is_empty();
-        Ok(is_audited && place.inode().nlink == 0 && (has_lost_dir || !reaches_root))
+        Ok(is_sealed && place.inode().nlink == 0 && (has_lost_dir || !reaches_root))
     }
 
     /// The note for a read that a client reports. If the inode is gone, its directory stands for it.

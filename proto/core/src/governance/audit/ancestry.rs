@@ -50,6 +50,14 @@ impl Ancestry {
         };
         Ok(split(find())?.ok())
     }
+
+    /// That of an entry in this directory.
+    pub(crate) fn child(mut self, ino: Ino, btime: Timestamp) -> Ancestry {
+        if self.inodes.len() < MAX_LEVELS {
+            self.inodes.push(InodeId::new(ino, btime));
+        }
+        self
+    }
 }
 
 impl fmt::Display for Ancestry {

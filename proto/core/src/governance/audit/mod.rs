@@ -61,6 +61,10 @@ pub mod action {
     pub const WOULD_DENY: &str = "would-deny";
     /// The catalog was searched.
     pub const SEARCH: &str = "search";
+    /// A node was killed or lost, and its unsent records with it. Needs feature level 12.
+    pub const GAP: &str = "audit-gap";
+    /// A node could not keep some records. It is in the ring of changes.
+    pub const DROPPED: &str = "audit-dropped";
 }
 
 /// Something that a user did or tried.
@@ -85,8 +89,13 @@ pub struct Event {
 impl Event {
     /// Whether it belongs to the ring of changes.
     pub fn is_change(&self) -> bool {
-        use action::{DELETE, DENIED, INSPECT, OPEN, READ, SEARCH, WOULD_DENY, WRITE};
-        ![READ, OPEN, INSPECT, WRITE, DELETE, DENIED, WOULD_DENY, SEARCH].contains(&self.action.as_str())
+        use action::{DELETE, DENIED, GAP, INSPECT, OPEN, READ, SEARCH, WOULD_DENY, WRITE};
+        ![READ, OPEN, INSPECT, WRITE, DELETE, DENIED, WOULD_DENY, SEARCH, GAP].contains(&self.action.as_str())
+    }
+
+    /// Whether it says that the trail may lack records.
+    pub fn is_gap(&self) -> bool {
+        [action::GAP, action::DROPPED].contains(&self.action.as_str())
     }
 
     /// The record of `count` accesses like this one, anywhere in its volume, whose paths are not listed.

@@ -124,7 +124,11 @@ pub(super) fn shown(
 ) -> Result<Vec<(u64, Event)>, ViewError> {
     if let Some(caller) = caller {
         let author = Author::read(view, caller)?;
-        events.retain(|(position, event)| governs(caller, event.tenant) || author.owns(*position, event));
+        events.retain(|(position, event)| {
+            // A gap concerns every tenant.
+            let tenant = if event.is_gap() { caller.tenant } else { event.tenant };
+            governs(caller, tenant) || author.owns(*position, event)
+        });
     }
 
     let mut successors = BTreeMap::new();
