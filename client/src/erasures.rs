@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use weft_core::access::guard::{FoundVersion, SourceCopies, VersionPath, VersionTrace};
+pub use weft_core::access::guard::{CopySearch, FoundVersion, RunCopies, VersionPath, VersionTrace};
 use weft_core::entry::Cred;
 use weft_core::governance::erasures::Erasure;
 use weft_core::governance::hints::Birth;
@@ -100,27 +100,34 @@ impl Volume {
         }
     }
 
-    /// Finds the files at `path` below `dir` that a version was published from and, with a reason, erases them.
-    /// Idempotent.
+    /// Finds a version's files among artifacts and, with a reason, erases them. Idempotent.
     ///
     /// # Errors
     /// EACCES unless the caller governs the volume.
-    pub async fn erase_source(
-        &self,
-        cred: &Cred,
-        dir: Ino,
-        path: &str,
-        version: &VersionTrace,
-        reason: Option<&str>,
-    ) -> Result<SourceCopies> {
+    pub async fn erase_copies(&self, cred: &Cred, search: &CopySearch, reason: Option<&str>) -> Result<RunCopies> {
         loop {
-            let reason = reason.map(String::from);
-            let version = Box::new(version.clone());
-            match self.ask(cred, VolumeAsk::EraseSource { dir, path: path.into(), version, reason }).await? {
-                GovernAnswer::SourceCopies(copies) => return Ok(copies),
+            let ask = VolumeAsk::EraseCopies { search: Box::new(search.clone()), reason: reason.map(String::from) };
+            match self.ask(cred, ask).await? {
+                GovernAnswer::RunCopies(copies) => return Ok(*copies),
                 GovernAnswer::Erasing { more: true } => {}
                 _ => return Err(unexpected()),
             }
         }
+    }
+
+    /// The ids of the logged models of the experiment at `path` below `dir`, each with that of its run.
+    ///
+    /// # Errors
+    /// EACCES unless the caller governs the volume; ENOENT if not even a snapshot has the experiment.
+    pub async fn logged_models(&self, cred: &Cred, dir: Ino, path: &str) -> Result<Vec<(String, String)>> {
+        let mut all = Vec::new();
+        let mut cursor = Some(String::new());
+        while let Some(after) = cursor {
+            let answer = self.ask(cred, VolumeAsk::LoggedModels { dir, path: path.into(), after }).await?;
+            let GovernAnswer::LoggedModels { runs, next } = answer else { return Err(unexpected()) };
+            all.extend(runs);
+            cursor = next;
+        }
+        Ok(all)
     }
 }

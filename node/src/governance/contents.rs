@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use serde::Deserialize;
 use tokio::time::Instant;
-use weft_core::access::guard::{ContentId, FoundVersion, UnreadFile, path_key};
+use weft_core::access::guard::{ContentId, FoundVersion, UnreadFile};
 use weft_core::limits::MAX_EXTENT;
 use weft_core::namespace::inode::ExtentBody;
 use weft_core::refusal::Refusal;
@@ -19,18 +19,22 @@ use super::Enforcer;
 use crate::chunk::index::ChunkKey;
 use crate::meta::copier::Copier;
 
-/// The length of one read, and so of the longest manifest.
+/// The length of one read, and so of the longest manifest whose files are known.
 const READ_BYTES: u64 = 16 << 20;
 /// The most reads that are kept for a later request.
 const MAX_READS: usize = 4;
 /// Hashing yields after this many bytes.
 const SLICE_BYTES: usize = 1 << 20;
-/// A file of which this many contents have been read is being written.
+/// A file of which this many contents have been read, besides those that its space keeps, is being written.
 const MAX_CONTENTS: usize = 100;
 /// The most hashes during a search, and after it.
 const MAX_HASHES: u64 = 500_000;
 const KEPT_HASHES: usize = 10_000;
 const DIGEST_BYTES: usize = "sha256:".len() + 64;
+/// No run or logged model has a longer id.
+const MAX_ID_BYTES: usize = 64;
+/// Begins a manifest's list of files, which comes last.
+const FILES: &[u8] = b",\n  \"files\": [";
 
 /// A file, and an offset in it.
 type ReadKey = (ContentId, u64);
@@ -58,13 +62,13 @@ impl Hashes {
     }
 
     /// The hash so far, and the offset to go on from. Fails for a file that changes faster than it is hashed.
-    fn resume(&self, id: ContentId) -> Result<(Context, u64), Refusal> {
+    fn resume(&self, id: ContentId, other_contents: usize) -> Result<(Context, u64), Refusal> {
         let mut done = self.done.lock();
         let mut partial = self.partial.lock();
 
         let (volume, file, _) = id;
         let all = (volume, file, 0)..=(volume, file, u64::MAX);
-        if done.range(all.clone()).count() + partial.range(all.clone()).count() > MAX_CONTENTS {
+        if done.range(all.clone()).count() + partial.range(all.clone()).count() > MAX_CONTENTS + other_contents {
             done.retain(|other, _| !all.contains(other));
             partial.retain(|other, _| !all.contains(other));
             return Err(Refusal::InUse { why: "a file there keeps changing: stop its writer".into() });
@@ -111,7 +115,7 @@ impl Enforcer {
         Refusal::check_size("the list of files to compare", count, MAX_HASHES).inspect_err(|_| self.hashes.trim())?;
 
         for file in files {
-            let (mut context, mut offset) = self.hashes.resume(file.id)?;
+            let (mut context, mut offset) = self.hashes.resume(file.id, file.other_contents)?;
             while offset < file.size {
                 if Instant::now() >= deadline {
                     return Ok(());
@@ -136,34 +140,60 @@ impl Enforcer {
         Ok(())
     }
 
-    /// Adds the digest and the files of a manifest and, unless the trace has a source, those of its registration.
-    /// One that is malformed or too long adds nothing. Returns false if it is still being read at the deadline.
+    /// The run in a `model.json`: empty if it names none, and `None` if it is still being read at the deadline.
+    pub(super) async fn read_run_id(&self, file: &UnreadFile, deadline: Instant) -> Result<Option<String>, Refusal> {
+        let read = read_from(self.copier.clone(), file.clone(), 0);
+        let Some(bytes) = self.hashes.join_read((file.id, 0), read, deadline).await? else { return Ok(None) };
+        match serde_json::from_slice::<LoggedModel>(&bytes) {
+            Ok(model) if model.run_id.len() <= MAX_ID_BYTES => Ok(Some(model.run_id)),
+            _ => Ok(Some(String::new())),
+        }
+    }
+
+    /// Adds what a manifest tells. Returns false if it is still being read at the deadline.
     pub(super) async fn read_manifest(
         &self,
         file: &UnreadFile,
         found: &mut FoundVersion,
         deadline: Instant,
     ) -> Result<bool, Refusal> {
-        if file.size > READ_BYTES {
-            return Ok(true);
-        }
-
         let read = read_from(self.copier.clone(), file.clone(), 0);
         let Some(bytes) = self.hashes.join_read((file.id, 0), read, deadline).await? else { return Ok(false) };
-        let Ok(manifest) = serde_json::from_slice::<Manifest>(&bytes) else { return Ok(true) };
-
-        if manifest.digest.len() == DIGEST_BYTES {
-            found.digest = manifest.digest;
-        }
-
-        let trace = &mut found.trace;
-        if trace.sources.is_empty()
-            && let Some(from) = manifest.registration
-        {
-            trace.sources = vec![from.source, format!("models:/{}", from.model_id)];
-        }
-        trace.files = Some(manifest.files.iter().filter_map(Entry::key_and_hash).collect());
+        describe(&bytes, file.size, found);
         Ok(true)
+    }
+}
+
+/// Adds the digest, the sources and the files from the first bytes of a manifest. A malformed one adds nothing.
+fn describe(bytes: &[u8], size: u64, found: &mut FoundVersion) {
+    let is_whole = bytes.len() as u64 == size;
+    let parsed = if is_whole {
+        serde_json::from_slice::<Manifest>(bytes)
+    } else {
+        let Some(end) = bytes.windows(FILES.len()).position(|window| window == FILES) else { return };
+        serde_json::from_slice::<Manifest>(&[&bytes[..end], FILES, b"]}".as_slice()].concat())
+    };
+    let Ok(manifest) = parsed else { return };
+
+    if manifest.digest.len() == DIGEST_BYTES {
+        found.digest = manifest.digest;
+    }
+
+    let trace = &mut found.trace;
+    if let Some(from) = manifest.registration {
+        if trace.sources.is_empty() {
+            trace.sources.push(from.source);
+        }
+        for (scheme, id) in [("models", from.model_id), ("runs", from.run_id)] {
+            if (1..=MAX_ID_BYTES).contains(&id.len()) {
+                trace.sources.push(format!("{scheme}:/{id}"));
+            }
+        }
+    }
+
+    // Without a source, no files need to be compared.
+    if is_whole || trace.sources.is_empty() {
+        trace.files = Some(manifest.files.iter().filter_map(Entry::size_and_hash).collect());
     }
 }
 
@@ -216,18 +246,24 @@ struct Manifest {
 struct Registration {
     source: String,
     model_id: String,
+    run_id: String,
+}
+
+#[derive(Deserialize)]
+struct LoggedModel {
+    run_id: String,
 }
 
 #[derive(Deserialize)]
 struct Entry {
-    path: String,
+    size: Option<u64>,
     sha256: Option<String>,
 }
 
 impl Entry {
-    fn key_and_hash(&self) -> Option<(u64, u64)> {
+    fn size_and_hash(&self) -> Option<(u64, u64)> {
         let hash = u64::from_str_radix(self.sha256.as_ref()?.get(..16)?, 16).ok()?;
-        Some((path_key(&self.path), hash))
+        Some((self.size.filter(|size| *size > 0)?, hash))
     }
 }
 
@@ -256,9 +292,24 @@ mod tests {
     }
 
     #[test]
+    fn the_start_of_a_long_manifest_tells_whether_it_has_a_run() {
+        let trace = |head: &str| {
+            let mut found = FoundVersion::default();
+            describe(&[head.as_bytes(), FILES].concat(), 2 * READ_BYTES, &mut found);
+            found.trace
+        };
+        assert_eq!(trace(r#"{"format": 1"#).files, Some(Vec::new()));
+
+        let registered = trace(r#"{"registration": {"source": "s", "run_id": "r"}"#);
+        assert_eq!(registered.sources, ["s", "runs:/r"]);
+        assert_eq!(registered.files, None);
+    }
+
+    #[test]
     fn a_file_that_keeps_changing_is_refused_until_it_rests() {
         let hashes = Hashes::default();
-        let refused = (0..1000).find(|version| hashes.resume(content(*version)).is_err()).unwrap();
-        assert!(hashes.resume(content(refused)).is_ok());
+        let refused = (0..1000).find(|version| hashes.resume(content(*version), 0).is_err()).unwrap();
+        assert!(hashes.resume(content(refused), 0).is_ok());
+        assert!((0..1000).all(|version| hashes.resume(content(version), 999).is_ok()), "snapshots keep these");
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
-use weft_core::access::guard::{self, ComparedFile, Target, VersionPath, VersionSearch, VersionTrace};
+use weft_core::access::guard::{self, ComparedFile, CopySearch, Target, VersionPath, VersionSearch};
 use weft_core::entry::{Command, Cred};
 use weft_core::governance::audit::MAX_TEXT;
 use weft_core::governance::erasures::Erasure;
@@ -180,26 +180,46 @@ impl Request<'_> {
         Ok(search)
     }
 
-    /// Without a reason, only finds the files.
-    pub(super) async fn erase_source(
+    pub(super) async fn logged_models(
         &self,
         group: &Group,
         dir: Ino,
         path: &str,
-        version: &VersionTrace,
+        mut after: String,
+    ) -> Result<GovernAnswer, Refusal> {
+        self.check_erases()?;
+        group.level()?.require(FeatureLevel::REFERENCES)?;
+        let page = group.read(|view| guard::model_documents(view, self.volume, dir, path, &after)).await??;
+        let has_more = !page.is_empty();
+
+        let deadline = Instant::now() + ROUND;
+        let mut runs = Vec::new();
+        for (model, document) in page {
+            if let Some(document) = document {
+                let Some(run) = self.enforcer.read_run_id(&document, deadline).await? else { break };
+                runs.push((model.clone(), run));
+            }
+            after = model;
+        }
+        Ok(GovernAnswer::LoggedModels { runs, next: has_more.then_some(after) })
+    }
+
+    /// Without a reason, only finds the files.
+    pub(super) async fn erase_copies(
+        &self,
+        group: &Group,
+        search: &CopySearch,
         reason: Option<String>,
     ) -> Result<GovernAnswer, Refusal> {
         self.check_erases()?;
         group.level()?.require(FeatureLevel::REFERENCES)?;
-        if version.files.is_none() || !path.split('/').any(|name| name == "artifacts") {
-            let why =
-                "they are no artifacts, or the version's manifest is missing, unreadable, malformed or too long".into();
-            return Err(Refusal::Invalid { why });
+        let path = &search.path;
+        if !path.split('/').any(|name| name == "artifacts") {
+            return Err(Refusal::Invalid { why: "they are no artifacts".into() });
         }
 
         let hashes = &self.enforcer.hashes;
-        let found =
-            group.read(|view| guard::find_source(view, self.volume, dir, path, version, &hashes.done.lock())).await??;
+        let found = group.read(|view| guard::find_copies(view, self.volume, search, &hashes.done.lock())).await??;
         if !found.unhashed.is_empty() {
             self.enforcer.hash_files(&found.unhashed, Instant::now() + ROUND).await?;
             return Ok(GovernAnswer::Erasing { more: true });
@@ -207,11 +227,11 @@ impl Request<'_> {
 
         let Some(reason) = reason else {
             hashes.trim();
-            return Ok(GovernAnswer::SourceCopies(found.copies));
+            return Ok(GovernAnswer::RunCopies(Box::new(found.copies)));
         };
         check_reason(&reason)?;
 
-        let target = Target { epoch: None, ino: dir, name: None };
+        let target = Target { epoch: None, ino: search.dir, name: None };
         if !found.files.is_empty()
             && let Some(mut event) = self.event(group, &target, "artifacts-erased", reason)
         {
@@ -238,7 +258,7 @@ impl Request<'_> {
         }
 
         hashes.trim();
-        unlinked.map(|()| GovernAnswer::SourceCopies(found.copies))
+        unlinked.map(|()| GovernAnswer::RunCopies(Box::new(found.copies)))
     }
 
     fn check_erases(&self) -> Result<(), Refusal> {

@@ -206,8 +206,10 @@ impl Request<'_> {
                 Box::pin(self.find_version(group, &at, skips_unreadable)).await
             }
             VolumeAsk::NoteIncomplete { at, detail } => Box::pin(self.note_incomplete(group, cred, &at, &detail)).await,
-            VolumeAsk::EraseSource { dir, path, version, reason } => {
-                Box::pin(self.erase_source(group, dir, &path, &version, reason)).await
+            VolumeAsk::EraseSource { .. } => Err(Refusal::Unsupported { what: "a search by names".into() }),
+            VolumeAsk::EraseCopies { search, reason } => Box::pin(self.erase_copies(group, &search, reason)).await,
+            VolumeAsk::LoggedModels { dir, path, after } => {
+                Box::pin(self.logged_models(group, dir, &path, after)).await
             }
             VolumeAsk::WithholdAt { at, erasure, reason } => {
                 group.level()?.require(FeatureLevel::REFERENCES)?;

@@ -304,6 +304,11 @@ pub(crate) fn tombstone(space: SpaceId, path: u64, version: u64, volume: VolumeI
     Key::of(GUARDS).u64(space.0).u8(6).u64(path).u64(version).u64(volume.0).u64(record.0).done()
 }
 
+/// One of the records of a [`tombstone`] that lists files.
+pub(crate) fn tombstone_part(tombstone: &[u8], number: u32) -> Bytes {
+    [tombstone, number.to_be_bytes().as_slice()].concat().into()
+}
+
 /// All that have had one path and number.
 pub(crate) fn tombstones(space: SpaceId, path: u64, version: u64) -> KeyRange {
     prefixed(&Key::of(GUARDS).u64(space.0).u8(6).u64(path).u64(version).done())

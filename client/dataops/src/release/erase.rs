@@ -34,7 +34,7 @@ pub struct ErasePlan {
     /// The releases that were made from it, directly or not, each as `PATH@VERSION` with its present path. Further
     /// words describe one that has no path here, is at another site, or is unresolved.
     pub affected: Vec<String>,
-    /// The directories in a run or logged model from which the same files are removed.
+    /// Where the same files are removed: the artifacts that it was published from, and files elsewhere in its run.
     pub artifacts: Vec<String>,
     /// What still holds its bytes afterwards.
     pub holders: Vec<Holder>,
@@ -42,6 +42,9 @@ pub struct ErasePlan {
     pub warnings: Vec<String>,
     /// Those warnings which mean that copies of its files may stay readable.
     pub incomplete: Vec<String>,
+    /// False below feature level 12, where an erasure only removes the version from its path.
+    #[serde(skip)]
+    pub is_lasting: bool,
 }
 
 /// Something that holds bytes of a version.
@@ -141,7 +144,8 @@ impl Releases {
     }
 
     /// Removes a version, its aliases and its files, although releases depend on it. Their lineage then says who erased
-    /// it. For governors. If it fails or is interrupted, it can be called again.
+    /// it. For governors. If it fails or is interrupted, it can be called again. Copies may stay readable unless
+    /// [`ErasePlan::incomplete`] is empty.
     ///
     /// It waits up to ten seconds, until no client can open the files from its cache of a snapshot.
     pub async fn erase(&self, path: &str, version: u64, reason: &str) -> Result<ErasePlan> {
@@ -406,7 +410,7 @@ impl Target {
             plan.leave(format!("its copies in snapshots, clones and runs stay readable: {remedy}"));
             return Ok(plan);
         };
-        Box::pin(self.ledger.list_run_duplicates(&found.trace, manifest, &mut plan)).await;
+        plan.is_lasting = true;
         if found.trace.tree.is_none() {
             let why = "it was removed below feature level 12 or at another site";
             plan.leave(format!("{why}: any copies in its run, in mirrors and in backups stay readable"));

@@ -34,7 +34,6 @@ mod register;
 mod resolve;
 mod retire;
 mod run_copy;
-mod run_duplicates;
 mod source;
 mod staging;
 mod tree;

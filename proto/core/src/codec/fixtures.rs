@@ -23,8 +23,8 @@ use super::{decode, encode, encode_born, encode_gone};
 use crate::access::Acl;
 use crate::access::capability::Capability;
 use crate::access::guard::{
-    ComparedFile, DirLookup, ErasedPage, FoundVersion, Junction, Junctions, LiftAsk, Product, SourceCopies, Tombstone,
-    VersionPath, VersionTrace,
+    ComparedFile, CopySearch, DirLookup, ErasedPage, FoundVersion, Junction, Junctions, LiftAsk, Product, RunCopies,
+    SourceCopies, Tombstone, VersionPath, VersionTrace,
 };
 use crate::access::principal::Principal;
 use crate::entry::{Caller, Command, Cred, Entry};
@@ -177,7 +177,7 @@ fn formats() -> Vec<Format> {
         TrustConfig TrustOutcome TrustRecord Unneeded User Volume VolumeAsk WriteBackItem XattrMode XattrName
         DirLookup Junction Junctions RingDates Fence FencedCommand Promotion PromotionCommand PromotionStage
         AuditArchive ReplacedVolume ComparedFile ErasedPage SourceCopies VersionTrace RestrictionCursor
-        FoundVersion Tombstone VersionPath
+        FoundVersion Tombstone VersionPath CopySearch RunCopies
         Lift LiftAsk LiftRequest Product
         Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent SnapshotHold
         Claim Handover Lineage Marks Role Stance Takeover SlotSwap
@@ -221,6 +221,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         restriction_change(space, 7) site_strict_policies() site_deleted_policy("name")
         bindings_source(space, volume) site_user_since(user) site_last_version(SlotId(7), ino)
         site_lift_request(7) tombstone(space, 7, 8, volume, ino)
+        tombstone_part(&crate::keys::tombstone(space, 7, 8, volume, ino), 1)
         site_dependents(SlotId(7), ino) site_dependent(SlotId(7), ino, 8) site_protections(SlotId(7)) site_proposal(7)
         site_erasure(7, 8, 9) site_ring_index(true) site_user_event_count(true, 7) site_user_event(true, 7, 8)
         site_busiest_user(true, 7, 8) site_former_slot(volume, 7) holds() intake() staged(7, &inode)

@@ -2,8 +2,8 @@
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
 use crate::access::guard::{
-    ComparedFile, DirLookup, ErasedPage, FoundVersion, Junction, Junctions, LiftAsk, Product, SourceCopies, Tombstone,
-    VersionPath, VersionTrace,
+    ComparedFile, CopySearch, DirLookup, ErasedPage, FoundVersion, Junction, Junctions, LiftAsk, Product, RunCopies,
+    SourceCopies, Tombstone, VersionPath, VersionTrace,
 };
 use crate::governance::audit::{AuditArchive, Event, RingDates, RingIndex};
 use crate::governance::catalog::{CatalogEntry, ReplacedVolume};
@@ -149,6 +149,8 @@ code_enum!(VolumeAsk {
     122 => FindVersion { at, skips_unreadable },
     123 => WithholdAt { at, erasure, reason },
     124 => NoteIncomplete { at, detail },
+    205 => EraseCopies { search, reason },
+    206 => LoggedModels { dir, path, after },
     172 => Cover { policy, dry_run },
     173 => BindRoot { policy, user, map_version },
     174 => NestedVolumes { map_version },
@@ -198,6 +200,8 @@ code_enum!(GovernAnswer {
     120 => ErasedPage(page),
     121 => SnapshotCaches { expire_in_ms },
     122 => FoundVersion(found),
+    205 => RunCopies(copies),
+    206 => LoggedModels { runs, next },
     172 => Volumes(all),
     161 => LiftRequests(requests),
     162 => Products { list, next },
@@ -219,6 +223,8 @@ code_struct!(FoundVersion { trace, digest, ledger, is_deleted, has_namesakes });
 code_struct!(Tombstone { volume, slot, path, version, record, found });
 code_struct!(ComparedFile { birth, contents, entry });
 code_struct!(ErasedPage { versions, next });
+code_struct!(CopySearch { dir, path, files, is_source, skip });
+code_struct!(RunCopies { holders, removed, spared, rewritten, unsearched, has_other_files });
 code_struct!(SourceCopies { holders, has_changed_files });
 code_struct!(ReleaseIdentity { site, tenant, space, volume, ledger, tree });
 code_struct!(Lift { policy, space, volume, dir, path, input, reason });

@@ -13,7 +13,8 @@ use super::protection::Protection;
 use super::requests::AccessRequest;
 use super::{Change, Expr, Rules};
 use crate::access::guard::{
-    DirLookup, ErasedPage, FoundVersion, Junctions, LiftAsk, Product, SourceCopies, VersionPath, VersionTrace,
+    CopySearch, DirLookup, ErasedPage, FoundVersion, Junctions, LiftAsk, Product, RunCopies, SourceCopies, VersionPath,
+    VersionTrace,
 };
 use crate::access::principal::Principal;
 use crate::codec::{self, CodecError};
@@ -110,8 +111,12 @@ pub enum VolumeAsk {
     NoteIncomplete { at: VersionPath, detail: String },
     /// Refused: use `FindVersion`.
     TraceVersion { dir: Ino, version: u64 },
-    /// `SourceCopies`; see [`crate::access::guard::find_source`]. With a reason, the files are erased. Governors only;
+    /// `RunCopies`; see [`crate::access::guard::find_copies`]. With a reason, the files are erased. Governors only;
     /// needs feature level 12. The answer is `Erasing` while files remain to be hashed.
+    EraseCopies { search: Box<CopySearch>, reason: Option<String> },
+    /// `LoggedModels`; see [`crate::access::guard::model_documents`]. Governors only; needs feature level 12.
+    LoggedModels { dir: Ino, path: String, after: String },
+    /// Refused: use `EraseCopies`.
     EraseSource { dir: Ino, path: String, version: Box<VersionTrace>, reason: Option<String> },
     /// `Done`. The first step of `Erase`: the version becomes unreadable, and keeps its files. Needs feature level 12.
     WithholdAt { at: VersionPath, erasure: Erasure, reason: String },
@@ -239,6 +244,10 @@ pub enum GovernAnswer {
     /// A version to erase.
     FoundVersion(Box<FoundVersion>),
     /// As they were before the request.
+    RunCopies(Box<RunCopies>),
+    /// The ids of logged models, each with that of its run, and the name to resume after.
+    LoggedModels { runs: Vec<(String, String)>, next: Option<String> },
+    /// Never sent.
     SourceCopies(SourceCopies),
     /// For [`VolumeAsk::IsErased`].
     IsErased(bool),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weft_core::access::guard::{ErasureFilter, VersionTrace, check_open_file, find_source, path_key};
+use weft_core::access::guard::{CopySearch, ErasureFilter, FoundCopies, check_open_file, find_copies};
 use weft_core::entry::Command;
 use weft_core::governance::hints::Birth;
 use weft_core::ids::Ino;
@@ -50,14 +50,34 @@ fn an_erasure_holds_in_snapshots_and_does_not_guard_the_space() {
     assert!(matches!(bulk, Ok(Answer::Contents { files, .. }) if files.len() == 1 && files[0].0.ino == kept.ino));
 }
 
-/// The step that erases the file `weights`, whose present contents count as the version's.
-fn compare(group: &Group, file: Birth) -> Command {
-    let mut trace = VersionTrace::default();
-    trace.files = Some(vec![(path_key("weights"), 7)]);
-    let hashes = BTreeMap::from([((VOLUME, file, group.attr(file.ino).version), 7)]);
+/// Searches the file `weights`, whose present contents have this hash, for 4 bytes with the hash 7.
+fn search(group: &Group, file: Birth, hash: u64) -> FoundCopies {
+    let mut search = CopySearch::default();
+    search.dir = Ino::ROOT;
+    search.path = "/weights".into();
+    search.files = vec![(4, 7)];
 
-    let found = find_source(&group.records, VOLUME, Ino::ROOT, "", &trace, &hashes).unwrap().unwrap();
-    Command::Step(Step::EraseFiles { volume: VOLUME, files: found.files })
+    let hashes = BTreeMap::from([((VOLUME, file, group.attr(file.ino).version), hash)]);
+    find_copies(&group.records, VOLUME, &search, &hashes).unwrap().unwrap()
+}
+
+fn compare(group: &Group, file: Birth) -> Command {
+    Command::Step(Step::EraseFiles { volume: VOLUME, files: search(group, file, 7).files })
+}
+
+#[test]
+fn an_equal_size_is_no_copy_and_a_rewritten_copy_is_reported() {
+    let mut group = Group::new();
+    let file = Birth::from(&group.create("weights"));
+    group.ask(commit(file.ino, vec![inline(0, b"da")])).unwrap();
+    take(&mut group, VOLUME, "s");
+    group.ask(commit(file.ino, vec![inline(0, b"data")])).unwrap();
+
+    for (hash, rewritten) in [(8, 0), (7, 1)] {
+        let found = search(&group, file, hash);
+        assert!(found.files.is_empty() && found.unhashed.is_empty());
+        assert_eq!(found.copies.rewritten.len(), rewritten);
+    }
 }
 
 #[test]

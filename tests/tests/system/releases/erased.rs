@@ -72,8 +72,16 @@ fn the_files_in_the_run_go_too_although_the_governor_may_not_read_them() {
     admin.fails(&format!("weft cat /v/.snapshot/s/{run}/weights"), "erased");
     let plan = maria.json("weft model erase /v/m@1 --dry-run --json");
     assert_eq!(plan["holders"][0]["name"], "v@s");
-    assert_eq!(plan["complete"], false);
-    assert!(admin.run("weft audit --path /v/m").contains("erasure-incomplete"));
+    assert_eq!(plan["complete"], true);
+
+    admin.run(&format!(
+        "weft mkdir -p /v/8/{0}; weft put f /v/8/{0}/f; weft model publish weft:/v/8/{0} /v/n; weft mv /v/8 /v/9",
+        "runs/00000008ffffffffffffffffffffffff/artifacts"
+    ));
+    for _ in 0..2 {
+        maria.fails("weft model erase /v/n@1 --reason asked", "/v/8 was not found");
+    }
+    assert!(admin.run("weft audit --path /v/n").contains("erasure-incomplete"));
 
     admin.run(
         "weft mkdir -m 700 /private; weft model publish f /private
@@ -88,7 +96,7 @@ fn an_unreadable_file_in_the_run_fails_the_erasure_and_a_repeat_finishes_it() {
     let shell = cluster.shell();
     let run = "/v/7/runs/00000007ffffffffffffffffffffffff/artifacts";
     shell.run(&format!(
-        "weft volume create v; weft mkdir -p {run}; seq 99999 >f; weft put f {run}/weights
+        "weft volume create v; weft mkdir -p {run}; seq -f 'old %g' 99999 >f; weft put f {run}/weights
         weft model publish weft:{run} /v/m; seq -f 'row %g' 99999 >g; weft put g {run}/weights"
     ));
     assert_eq!(flip(&cluster.nodes[0].directory.join("data/chunks/segments"), b"row 54321"), 1);
@@ -111,7 +119,7 @@ fn an_unreadable_file_in_the_run_fails_the_erasure_and_a_repeat_finishes_it() {
     shell.run("mkdir many; seq 200 | split -l 1 - many/lost-; weft model publish many /v/n");
     assert_eq!(flip(&cluster.nodes[0].directory.join("data/chunks/segments"), b"lost-gz"), 1);
     shell.fails("weft model erase /v/n@1 --reason asked", "--skip-unreadable");
-    assert_eq!(shell.json("weft model erase /v/n@1 --reason asked --skip-unreadable --json")["complete"], false);
+    shell.fails("weft model erase /v/n@1 --reason asked --skip-unreadable", "copies may stay readable");
     shell.run("! weft stat /v/n/1");
 }
 
@@ -153,17 +161,46 @@ fn an_open_file_escapes_neither_an_erasure_nor_the_trail() {
 }
 
 #[test]
-fn an_erasure_lists_a_promoted_copy_and_a_checkpoint() {
+fn an_erasure_removes_checkpoints_and_lists_a_promoted_copy() {
     let cluster = Cluster::start(1);
     let shell = cluster.shell();
-    let run = "/v/7/runs/00000007ffffffffffffffffffffffff/artifacts";
+    let id = "00000007fffffffffffffffffffffff";
+    let run = format!("/v/7/runs/{id}1/artifacts");
+    let model = |number: u32| format!("/v/7/models/m-{id}{number}/artifacts");
+    shell.run("weft volume create v; seq 99 >f; tac f >same-size; echo numpy >requirements.txt; touch empty");
+    for (number, of_run) in [(1, 1), (2, 1), (3, 2)] {
+        let dir = model(number);
+        shell.run(&format!(
+            r#"weft mkdir -p {dir}; weft put f requirements.txt empty {dir}
+            echo '{{"format": 1, "run_id": "{id}{of_run}"}}' >doc; weft put doc /v/7/models/m-{id}{number}/model.json"#
+        ));
+    }
     shell.run(&format!(
-        "weft volume create v; weft mkdir -p {run}/model; seq 99 >f; weft put f {run}/model/f; weft put f {run}/last
-        weft model publish weft:{run}/model /v/m; weft model publish f /v/prod --input /v/m@1"
+        "weft mkdir -p {run}; weft put f {run}/last; weft put same-size {run}/first
+        weft model publish weft:{} /v/m; weft model publish f /v/prod --input /v/m@1",
+        model(1)
     ));
 
     let plan = shell.json("weft model erase /v/m@1 --reason asked --json");
-    let holders = plan["holders"].to_string();
-    assert!(holders.contains("/v/prod@1") && holders.contains("artifacts/last"), "{holders}");
-    assert_eq!(plan["complete"], false);
+    assert!(plan["holders"].to_string().contains("/v/prod@1"), "{plan}");
+    assert_eq!(plan["complete"], true);
+
+    let names = |dir: &str| shell.run(&format!("weft ls {dir} | xargs"));
+    assert_eq!(names(&run), "first");
+    assert_eq!(names(&model(1)), "empty");
+    assert_eq!(names(&model(2)), "empty requirements.txt");
+    assert_eq!(names(&model(3)), "empty f requirements.txt");
+}
+
+#[test]
+fn a_retired_version_of_many_files_leaves_none_in_its_run() {
+    let cluster = Cluster::start(1);
+    let run = "/v/7/runs/00000007ffffffffffffffffffffffff/artifacts";
+    let shell = cluster.shell();
+    shell.run(&format!(
+        "weft volume create v; weft mkdir -p {run}; mkdir many; seq 4100 | split -a 3 -l 1 - many/
+        weft put -r many {run}/many; weft model publish weft:{run}/many /v/m; weft model retire /v/m@1
+        weft model erase /v/m@1 --reason asked"
+    ));
+    assert_eq!(shell.run(&format!("weft ls {run}/many")), "");
 }

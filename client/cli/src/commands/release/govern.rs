@@ -79,7 +79,13 @@ pub(super) async fn erase(
     let mut shown = json!(plan);
     shown["erased"] = json!(reason.is_some());
     shown["complete"] = json!(plan.incomplete.is_empty());
-    print(json, &shown, || erasure(&plan, if reason.is_some() { "erased" } else { "would erase" }))
+    print(json, &shown, || erasure(&plan, if reason.is_some() { "erased" } else { "would erase" }))?;
+
+    if reason.is_some() && plan.is_lasting && !plan.incomplete.is_empty() {
+        let what = format!("the erasure of {}@{version} is incomplete: copies may stay readable", plain(&plan.path));
+        return Err(Failure::new(what).hint("resolve the warnings above, and erase it again"));
+    }
+    Ok(())
 }
 
 fn erasure(plan: &ErasePlan, verb: &str) -> String {

@@ -1,19 +1,17 @@
-//! Finds the files that a version was published from, in all volumes and snapshots of a space.
+//! Describes and erases the copies of a version's files, in all volumes and snapshots of a space.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::erased::entries;
-use super::ledger::descend;
 use super::{seen, split};
 use crate::governance::hints::Birth;
 use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
 use crate::machine;
 use crate::name::Name;
 use crate::namespace::fail::Fail;
-use crate::namespace::inode::{Dirent, Extent, Inode, Kind};
+use crate::namespace::inode::{Dirent, Extent, Inode};
 use crate::namespace::layers::Layers;
 use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
@@ -25,10 +23,6 @@ use crate::view::{View, ViewError};
 
 /// On the directory of a version: the path of the artifacts that it was published from.
 pub const SOURCE_XATTR: &str = "user.weft.source";
-/// The most entries of a tree that is compared with another.
-const MAX_ENTRIES: u64 = 100_000;
-/// The most files that one search returns to be hashed.
-const MAX_UNHASHED: usize = 1024;
 
 /// What a governor learns about a version, without the right to read it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,9 +32,9 @@ pub struct VersionTrace {
     pub tree: Option<Birth>,
     /// Whether that directory is erased.
     pub is_erased: bool,
-    /// The path in its [`SOURCE_XATTR`], or else the URIs of its registration with MLflow.
+    /// The path in its [`SOURCE_XATTR`], or else the registered URI. Then the URIs of its logged model and run.
     pub sources: Vec<String>,
-    /// For each file, its [`path_key`] and the first 64 bits of its SHA-256. `None` if the manifest was not read.
+    /// The size and the first 64 bits of the SHA-256 of each file that is not empty. `None` if they are unknown.
     pub files: Option<Vec<(u64, u64)>>,
 }
 
@@ -59,9 +53,11 @@ pub struct UnreadFile {
     pub size: u64,
     /// In order. Each `len` ends within the file.
     pub extents: Vec<Extent>,
+    /// How many further contents the search has found for this inode, in snapshots and clones.
+    pub other_contents: usize,
 }
 
-/// A version's files in the tree that it was published from.
+/// Never sent: see [`super::RunCopies`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SourceCopies {
@@ -69,18 +65,6 @@ pub struct SourceCopies {
     pub holders: Vec<(VolumeId, Option<Name>)>,
     /// Some files have the same names, but other contents, here or in a snapshot or clone. They are not erased.
     pub has_changed_files: bool,
-}
-
-/// The result of [`find_source`].
-#[derive(Debug, Default)]
-#[non_exhaustive]
-pub struct SourceFiles {
-    /// For the governor.
-    pub copies: SourceCopies,
-    /// The files that remain to be erased, once for each of their entries.
-    pub files: Vec<ComparedFile>,
-    /// If there are any, nothing is decided: hash them, and search again.
-    pub unhashed: Vec<UnreadFile>,
 }
 
 /// A file that has a version's contents in every volume and snapshot.
@@ -98,94 +82,16 @@ pub struct ComparedFile {
 /// A volume as it is, or a snapshot.
 pub(super) struct State<'a> {
     pub(super) volume: VolumeId,
-    snapshot: Option<Name>,
+    pub(super) snapshot: Option<Name>,
     pub(super) layers: Layers<'a>,
 }
 
-/// A regular file that is not empty.
-struct File {
-    parent: Ino,
-    /// Relative to its tree.
-    path: String,
-    birth: Birth,
-}
-
-/// Stands for the path of a file in its version.
-pub fn path_key(path: &str) -> u64 {
+/// Stands for the path of a ledger.
+pub(super) fn path_key(path: &str) -> u64 {
     xxh3_64(path.as_bytes())
 }
 
-/// Finds a version's files at `path` below `dir`, by their names and `hashes`. A restriction holds for an inode in its
-/// whole space, so a file counts only if no volume or snapshot has other data in it.
-///
-/// # Errors
-/// The store failed. The inner error: a tree is too large.
-pub fn find_source(
-    view: &dyn View,
-    volume: VolumeId,
-    dir: Ino,
-    path: &str,
-    version: &VersionTrace,
-    hashes: &BTreeMap<ContentId, u64>,
-) -> Result<Result<SourceFiles, Refusal>, ViewError> {
-    let find = || -> Result<SourceFiles, Fail> {
-        let space = records::head(view, volume)?.space;
-        let expected: BTreeMap<u64, u64> = version.files.iter().flatten().copied().collect();
-        let top = Birth { ino: dir, time: records::inode(&seen(view, volume, None)?, volume, dir)?.btime };
-        let all = states(view, volume)?;
-
-        let mut candidates = BTreeSet::new();
-        for state in &all {
-            for file in state.files_at(top, path)? {
-                candidates.extend(expected.get(&path_key(&file.path)).map(|hash| (file.birth, *hash)));
-            }
-        }
-
-        let mut found = SourceFiles::default();
-        let mut equal = BTreeMap::new();
-        for (birth, wanted) in candidates {
-            let contents = contents_of(&all, birth)?;
-            if contents.keys().any(|id| hashes.get(id).is_some_and(|hash| *hash != wanted)) {
-                found.copies.has_changed_files = true;
-            } else if let Some((_, state)) = contents.iter().find(|(id, _)| !hashes.contains_key(*id)) {
-                if found.unhashed.len() < MAX_UNHASHED {
-                    found.unhashed.push(state.unread(space, birth.ino)?);
-                }
-            } else {
-                let contents = contents.keys().map(|(volume, _, version)| (*volume, *version)).collect();
-                equal.insert(birth, ComparedFile { birth, contents, entry: None });
-            }
-        }
-
-        for state in &all {
-            let mut held = state.files_at(top, path)?;
-            held.retain(|file| equal.contains_key(&file.birth));
-            if !held.is_empty() {
-                found.copies.holders.push((state.volume, state.snapshot.clone()));
-            }
-
-            if state.volume == volume && state.snapshot.is_none() {
-                for file in held {
-                    let name = Name::parse(file.path.rsplit('/').next().unwrap_or_default().to_string())?;
-                    found.files.push(ComparedFile { entry: Some((file.parent, name)), ..equal[&file.birth].clone() });
-                }
-            }
-        }
-
-        for named in &found.files {
-            equal.remove(&named.birth);
-        }
-        for file in equal.into_values() {
-            if !Restriction::of(view, space, file.birth)?.is_erased {
-                found.files.push(file);
-            }
-        }
-        Ok(found)
-    };
-    split(find())
-}
-
-/// Compare-and-swap: restricts and unlinks the files, unless one has been written or renamed since [`find_source`].
+/// Compare-and-swap: restricts and unlinks the files, unless one has been written or renamed since the search.
 pub(crate) fn erase_files(tx: &mut Tx<'_>, files: &[ComparedFile]) -> Result<Outcome, Fail> {
     let group = tx.group;
     let all = states(group, tx.volume)?;
@@ -217,7 +123,10 @@ pub(crate) fn erase_files(tx: &mut Tx<'_>, files: &[ComparedFile]) -> Result<Out
 }
 
 /// The contents that a file has in its space, each with the first state that has them.
-fn contents_of<'s, 'v>(all: &'s [State<'v>], file: Birth) -> Result<BTreeMap<ContentId, &'s State<'v>>, ViewError> {
+pub(super) fn contents_of<'s, 'v>(
+    all: &'s [State<'v>],
+    file: Birth,
+) -> Result<BTreeMap<ContentId, &'s State<'v>>, ViewError> {
     let mut contents = BTreeMap::new();
     for state in all {
         if let Some(inode) = records::inode_if(&state.layers, state.volume, file.ino)?
@@ -277,50 +186,6 @@ impl State<'_> {
         })?;
 
         let id = (self.volume, Birth { ino, time: inode.btime }, inode.version);
-        Ok(UnreadFile { id, space, size: inode.size, extents })
-    }
-
-    /// The path may lead to a single file.
-    fn files_at(&self, top: Birth, path: &str) -> Result<Vec<File>, Fail> {
-        let names: Vec<&str> = path.split('/').filter(|name| !name.is_empty()).collect();
-        let found = if self.has(top)? { descend(&self.layers, self.volume, top.ino, &names)? } else { None };
-        let Some(ino) = found else { return Ok(Vec::new()) };
-
-        let inode = self.inode(ino)?;
-        if inode.kind == Kind::Directory {
-            return self.files(ino);
-        }
-
-        // With several hard links, the inode may name another parent.
-        let Some((name, above)) = names.split_last() else { return Ok(Vec::new()) };
-        let parent = descend(&self.layers, self.volume, top.ino, above)?;
-        Ok(parent.and_then(|parent| File::of(parent, name.to_string(), ino, &inode)).into_iter().collect())
-    }
-
-    fn files(&self, top: Ino) -> Result<Vec<File>, Fail> {
-        let mut files = Vec::new();
-        let mut dirs = vec![(top, String::new())];
-        let mut count = 0;
-        while let Some((dir, prefix)) = dirs.pop() {
-            count += self.inode(dir)?.size;
-            Refusal::check_size("the list of files to compare", count, MAX_ENTRIES)?;
-
-            for (name, ino) in entries(&self.layers, self.volume, dir, None, usize::MAX)? {
-                let inode = self.inode(ino)?;
-                if inode.kind == Kind::Directory {
-                    dirs.push((ino, format!("{prefix}{name}/")));
-                } else {
-                    files.extend(File::of(dir, format!("{prefix}{name}"), ino, &inode));
-                }
-            }
-        }
-        Ok(files)
-    }
-}
-
-impl File {
-    fn of(parent: Ino, path: String, ino: Ino, inode: &Inode) -> Option<File> {
-        let file = File { parent, path, birth: Birth { ino, time: inode.btime } };
-        (inode.kind == Kind::File && inode.size > 0).then_some(file)
+        Ok(UnreadFile { id, space, size: inode.size, extents, other_contents: 0 })
     }
 }

@@ -22,6 +22,7 @@ mod place;
 mod products;
 mod reads;
 mod requests;
+mod runs;
 mod scope;
 mod search;
 mod staging;
@@ -49,9 +50,7 @@ use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 pub use below::{GovernedJunction, governed_junctions};
 pub(crate) use copies::erase_files;
-pub use copies::{
-    ComparedFile, ContentId, SOURCE_XATTR, SourceCopies, SourceFiles, UnreadFile, VersionTrace, find_source, path_key,
-};
+pub use copies::{ComparedFile, ContentId, SOURCE_XATTR, SourceCopies, UnreadFile, VersionTrace};
 pub use edit::{Edit, Mirrored, for_mirror};
 pub(crate) use erased::check_write;
 pub use erased::{ErasedPage, ErasureFilter};
@@ -69,6 +68,7 @@ pub use products::{Product, UnreadProduct};
 pub use reads::ReadFacts;
 pub(crate) use requests::check_write_back;
 pub use requests::target_of;
+pub use runs::{CopySearch, FoundCopies, ModelDocuments, RunCopies, find_copies, model_documents};
 pub use versions::{FoundVersion, Tombstone, VersionPath, VersionSearch, find_version};
 
 /// The sender of a request.

@@ -24,8 +24,10 @@ use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 use crate::{codec, keys};
 
-/// A tombstone lists no files if there are more.
-const MAX_KEPT_FILES: usize = 4096;
+/// A tombstone with more files takes several records.
+const FILES_PER_RECORD: usize = 4096;
+/// A tombstone lists no files if there are more. So many fit into a command, but not into a manifest that is read.
+const MAX_KEPT_FILES: usize = 200_000;
 /// Nor any if a source is longer.
 const MAX_SOURCE_BYTES: usize = 4096;
 
@@ -126,7 +128,16 @@ impl VersionSearch {
 impl Tombstone {
     pub(crate) fn store(&self, tx: &mut Tx<'_>) -> Outcome {
         let key = keys::tombstone(tx.head.space, self.path, self.version, self.volume, self.record.ino);
-        tx.out.put(key, codec::encode(self));
+        let Some(files) = self.found.trace.files.as_ref().filter(|files| !files.is_empty()) else {
+            tx.out.put(key, codec::encode(self));
+            return Outcome::Stepped { more: false };
+        };
+
+        let mut part = self.clone();
+        for (number, some) in files.chunks(FILES_PER_RECORD).enumerate() {
+            part.found.trace.files = Some(some.to_vec());
+            tx.out.put(keys::tombstone_part(&key, number as u32), codec::encode(&part));
+        }
         Outcome::Stepped { more: false }
     }
 
@@ -177,7 +188,13 @@ fn search(view: &dyn View, volumes: &[Volume], volume: VolumeId, at: &VersionPat
 
     let describe = |published: Publication| -> Result<(FoundVersion, Option<UnreadFile>), Fail> {
         let own = tombstones.iter().filter(|each| each.record == published.record);
-        let kept = own.map(|each| each.found.clone()).max_by_key(|found| found.trace.files.is_some());
+        let mut kept = own.clone().max_by_key(|each| each.found.trace.files.is_some()).map(|each| each.found.clone());
+        if let Some(files) = kept.as_mut().and_then(|found| found.trace.files.as_mut()) {
+            *files = own.flat_map(|part| part.found.trace.files.iter().flatten().copied()).collect();
+            files.sort_unstable();
+            files.dedup();
+        }
+
         let is_complete = kept.as_ref().is_some_and(|found| found.trace.files.is_some());
         let copy = if is_complete { None } else { find_copy(&all, space, published, version)? };
 
