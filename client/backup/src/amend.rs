@@ -230,7 +230,7 @@ impl Amender {
 
     fn apply_space(&mut self, later: &Later, space: SpaceId) -> Result<()> {
         let list = self.read(later, space, |view| restrictions::all(view, space))?;
-        let foreign = later.ask(space, |view| restrictions::foreign_policies(view, space))?;
+        let foreign = self.read(later, space, |view| restrictions::foreign_policies(view, space))?;
         self.image.amend(space, |out| {
             restrictions::note_foreign(out, space, &foreign)?;
             amend::restrict(out, space, &list)

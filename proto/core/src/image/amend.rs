@@ -229,7 +229,9 @@ impl LaterState {
 pub fn amending_keys(space: SpaceId) -> Vec<Range<Bytes>> {
     if space != Part::Cluster.space() {
         let restrictions = keys::restriction_summary(space)..keys::restriction_change(space, u64::MAX);
-        return vec![restrictions];
+        let foreign = keys::foreign_policies(space);
+        let after_foreign = Bytes::from([&foreign[..], &[0_u8][..]].concat());
+        return vec![restrictions, foreign..after_foreign];
     }
 
     let samples = [
@@ -306,6 +308,12 @@ mod tests {
         let earlier = ["staff", "risk", "temps"].map(String::from);
         let later = ["staff", "audit", "leavers"].map(String::from);
         assert_eq!(narrowed('g', &earlier, &later, &literals), ["staff", "temps", "leavers"]);
+    }
+
+    #[test]
+    fn the_names_of_foreign_policies_amend_too() {
+        let key = keys::foreign_policies(SpaceId(1));
+        assert!(amending_keys(SpaceId(1)).iter().any(|range| range.contains(&key)));
     }
 
     #[test]
