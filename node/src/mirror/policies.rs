@@ -124,21 +124,22 @@ impl Mirrors {
         &self,
         group: &Group,
         volume: VolumeId,
-        mut policies: BTreeSet<String>,
+        policies: BTreeSet<String>,
     ) -> Result<(), Refusal> {
         let Some(key_store) = &self.site.key_store else { return Ok(()) };
         let known = group.read_local(|view| match space_of(view, volume)? {
             Some(space) => RestrictionSummary::of(view, space).map(|summary| summary.policies),
             None => Ok(Vec::new()),
         })?;
-        policies.retain(|policy| !known.contains(policy));
 
         for policy in policies {
             let is_shared = self.map.get().volume(volume).is_some_and(|volume| volume.tenant.0 == 0);
             if is_shared && key_store.rules.get().policy(&policy).is_some_and(|own| own.tenant.0 != 0) {
                 tracing::warn!(%volume, %policy, "a tenant has this policy's name, so a shared mirror's results are closed");
             }
-            Box::pin(ask_as_node(&self.site, GovernAsk::Change(Change::NoteInherited { volume, policy }))).await?;
+            if !known.contains(&policy) {
+                Box::pin(ask_as_node(&self.site, GovernAsk::Change(Change::NoteInherited { volume, policy }))).await?;
+            }
         }
         Ok(())
     }

@@ -124,7 +124,7 @@ pub(crate) fn restriction_cursor(space: SpaceId, volume: VolumeId) -> Bytes {
     Key::of(GUARDS).u64(space.0).u8(7).u8(1).u64(volume.0).done()
 }
 
-/// The inherited policies that a space first got from another site.
+/// The inherited policies that a space has got from another site.
 pub(crate) fn foreign_policies(space: SpaceId) -> Bytes {
     Key::of(GUARDS).u64(space.0).u8(7).u8(2).done()
 }

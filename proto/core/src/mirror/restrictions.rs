@@ -90,7 +90,7 @@ pub(crate) fn are_mirrored(view: &dyn View, volume: VolumeId) -> Result<bool, Vi
     Ok(false)
 }
 
-/// The policies that a space first inherited as a mirror. Their names are those of another site, also after a promotion.
+/// The policies that a space has inherited as a mirror. Their names are those of another site, also after a promotion.
 pub fn foreign_policies(view: &dyn View, space: SpaceId) -> Result<Vec<String>, ViewError> {
     Ok(records::get(view, &keys::foreign_policies(space))?.unwrap_or_default())
 }

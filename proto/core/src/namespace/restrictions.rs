@@ -65,7 +65,7 @@ pub struct Inherited {
 pub struct RestrictionSummary {
     /// The position of the last change; 0 if there is none.
     pub position: u64,
-    /// All that were ever inherited, oldest first.
+    /// All that were ever inherited.
     pub policies: Vec<String>,
     /// Whether any restriction is an erasure.
     pub has_erasures: bool,
@@ -185,10 +185,15 @@ pub(crate) fn restrict(tx: &mut Tx<'_>, list: &[(Birth, Restriction)]) -> Result
         tx.out.put(keys::guard(space), codec::encode(&Guard::default()));
     }
 
-    let known = RestrictionSummary::of(&tx.out, space)?.policies.len();
-    store(&mut tx.out, space, list)?;
+    // A reversed mirror gets its own restrictions back. Only those that are new to their directory can be another site's.
+    let mut new: Vec<String> = Vec::new();
+    for (dir, restriction) in list {
+        let known = Restriction::of(&tx.out, space, *dir)?.inherited;
+        let added = restriction.in_force().filter(|each| known.iter().all(|old| old.policy != each.policy));
+        new.extend(added.map(|each| each.policy.clone()));
+    }
 
-    let new = RestrictionSummary::of(&tx.out, space)?.policies.split_off(known);
+    store(&mut tx.out, space, list)?;
     if !new.is_empty() && are_mirrored(&tx.out, tx.volume)? {
         note_foreign(&mut tx.out, space, &new)?;
     }

@@ -214,3 +214,16 @@ fn a_tenants_policy_neither_opens_nor_lifts_what_a_former_mirror_received() {
         assert!(world.reads("ada"));
     }
 }
+
+#[test]
+fn a_name_that_a_volume_had_before_its_reversal_is_foreign_once_it_arrives_for_another_directory() {
+    let mut world = World::new();
+    world.rules.policies[0].tenant = TenantId(7);
+    world.restrict(Birth { ino: Ino(999), ..Birth::default() }, risk());
+
+    mirror_reversal::offer(&mut world.group, 77, &mut Vec::new());
+    mirror_reversal::keeps(&mut world.group);
+    world.restrict(world.dir, risk());
+    world.group.own(Command::Op { volume: VOLUME, op: Op::Mirror(MirrorOp::Promote) }).reply.unwrap();
+    assert!(!world.reads("ada"));
+}
