@@ -4,6 +4,7 @@
 //! - `rounds`: the keys that have changed since each standby's last rounds.
 //! - `control`: the requests that start and end an import. `driver`: takes it through its phases.
 //! - `claims`: what this cluster tells a source or a standby, and how it reacts to them.
+//! - `withdraw`: takes the erasures and revocations that only a standby knows.
 //! - `clients`: their leases, locks and maps at a takeover.
 //! - `crate::mirror::standby` fetches a standby's images from its source, and `crate::mirror::handover` exchanges the
 //!   claims of the two sites.
@@ -15,6 +16,7 @@ pub(crate) mod driver;
 mod export;
 mod receive;
 mod rounds;
+mod withdraw;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +28,7 @@ use tonic::{Request, Response, Status};
 use weft_core::entry::Command;
 use weft_core::ids::{GroupId, NodeId, PrincipalId, SiteId};
 use weft_core::image::intake::{self, ImageStep};
-use weft_core::image::{ImageAsk, ImageReply};
+use weft_core::image::{ImageAsk, ImageReply, withdrawals};
 use weft_core::level::FeatureLevel;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
@@ -98,7 +100,12 @@ impl Images {
 
         match ask {
             ask if ask.is_export() => self.export(sender, &group, ask).await,
-            ImageAsk::CheckEmpty | ImageAsk::Step(_) | ImageAsk::FenceForMove { .. } | ImageAsk::Exchange { .. }
+            ImageAsk::CheckEmpty
+            | ImageAsk::Step(_)
+            | ImageAsk::FenceForMove { .. }
+            | ImageAsk::Exchange { .. }
+            | ImageAsk::Withdrawals { .. }
+            | ImageAsk::Withdraw { .. }
                 if sender.user != PrincipalId(0) =>
             {
                 Err(Refusal::NotTrusted { why: "only nodes take the steps of an import".into() })
@@ -113,6 +120,13 @@ impl Images {
                 self.repeat(&group, begin).await
             }
             ImageAsk::Step(step) => self.repeat(&group, step).await,
+            ImageAsk::Withdrawals { space, from } => {
+                let (list, next) = group.read(|view| withdrawals::page(view, space, &from)).await?;
+                Ok(ImageReply::Withdrawals { list, next })
+            }
+            ImageAsk::Withdraw { space, list } => {
+                Box::pin(self.withdraw(&group, space, list)).await.map(|()| ImageReply::Done)
+            }
             ImageAsk::Compare { .. }
             | ImageAsk::Missing { .. }
             | ImageAsk::Referenced { .. }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use weft_core::ids::{Epoch, VolumeId};
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::read_state;
-use weft_core::mirror::restrictions::{changes, check_inherited_after, check_unrestricted};
+use weft_core::mirror::restrictions::{changes, check_erased, check_inherited_after, check_unrestricted};
 use weft_core::refusal::Refusal;
 use weft_core::site::peers::PeerSite;
 
@@ -36,6 +36,10 @@ impl Mirrors {
             }
             MirrorRequest::CheckUnrestricted { from, to, .. } => {
                 group.read(|view| check_unrestricted(view, volume.id, from, to)).await??;
+                Ok(MirrorResponse::Done)
+            }
+            MirrorRequest::CheckErased { trees, .. } => {
+                group.read(|view| check_erased(view, volume.id, &trees)).await??;
                 Ok(MirrorResponse::Done)
             }
             _ => Err(unexpected()),

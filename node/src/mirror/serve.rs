@@ -298,7 +298,9 @@ impl Mirrors {
                 let sums = if copy.chunk == origin { sums } else { block_sums(origin, 0, &data) };
                 return Ok((MirrorResponse::Chunk { sums, packed: packs && compress::is_compressible(&data) }, data));
             }
-            MirrorRequest::Restrictions { volume, .. } | MirrorRequest::CheckUnrestricted { volume, .. } => {
+            MirrorRequest::Restrictions { volume, .. }
+            | MirrorRequest::CheckUnrestricted { volume, .. }
+            | MirrorRequest::CheckErased { volume, .. } => {
                 Box::pin(self.serve_restrictions(&peer, volume, ask)).await?
             }
             MirrorRequest::Volumes

@@ -15,6 +15,7 @@ mod repair;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod withdrawals;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -258,6 +259,11 @@ impl Standby {
             return Ok(Duration::ZERO);
         }
 
+        // Without a baseline, the source may be in another branch of the history.
+        if self.applied.is_none() && import.current.is_some() {
+            Box::pin(withdrawals::hand_over(&mirrors.images, system, source)).await?;
+        }
+
         let export = Export::open(source, mirrors.rng.roll(), flush).await?;
         let work = async {
             let now = Baseline::take(mirrors, system, source, &export).await?;
@@ -490,7 +496,9 @@ impl Mirrors {
             return Err(Refusal::NotTrusted { why });
         }
 
-        let ask = ask.filter(|ask| ask.is_export() || *ask == ImageAsk::Status).ok_or_else(unexpected)?;
+        let ask = ask
+            .filter(|ask| ask.is_export() || matches!(ask, ImageAsk::Status | ImageAsk::Withdraw { .. }))
+            .ok_or_else(unexpected)?;
         if matches!(ask, ImageAsk::Probe | ImageAsk::Open { .. } | ImageAsk::OpenMarked { .. }) {
             self.require_no_other_successor(peer.site).await?;
         }

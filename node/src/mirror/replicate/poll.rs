@@ -37,6 +37,7 @@ impl Replicator {
             if common.id == 0 {
                 return Err(self.no_common(target));
             }
+            Box::pin(self.check_erased_at(target, offered.volume)).await?;
             step(&self.group, self.volume, MirrorStep::Agree { id: common.id }).await?;
 
             // The new source knows nothing of this site's releases. If this fails, the periodic report follows.

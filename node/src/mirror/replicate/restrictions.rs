@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 
 use weft_core::entry::Command;
 use weft_core::ids::{Epoch, VolumeId};
+use weft_core::image::withdrawals::{self, Withdrawal};
+use weft_core::image::{END, START};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::DestinationState;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::restrictions::{RestrictionCursor, inherited_late};
-use weft_core::namespace::restrictions::MAX_BATCH;
+use weft_core::namespace::restrictions::{MAX_BATCH, space_of};
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 
@@ -63,6 +65,27 @@ impl Replicator {
             }
             after = next;
         }
+    }
+
+    /// Fails while the volume `source` serves data that is erased here. A mirror may only read its source, so it cannot
+    /// hand the erasures over.
+    pub(super) async fn check_erased_at(&mut self, target: &DestinationState, source: VolumeId) -> Result<(), Refusal> {
+        let Some(space) = self.group.read_local(|view| space_of(view, self.volume))? else { return Ok(()) };
+
+        let mut from = START;
+        while from != END {
+            let (list, next) = self.group.read_local(|view| withdrawals::page(view, space, &from))?;
+            for batch in list.chunks(MAX_BATCH) {
+                let trees = batch.iter().filter_map(Withdrawal::tree).collect();
+                let ask = MirrorRequest::CheckErased { volume: source, trees };
+                if self.ask_unless_older(target, &ask).await?.is_none() {
+                    let why = "the source may serve data that was erased here, and runs an older weft: upgrade it";
+                    return Err(Refusal::Invalid { why: why.into() });
+                }
+            }
+            from = next;
+        }
+        Ok(())
     }
 
     /// `None` if the source runs a release before feature level 12, which has neither restrictions nor strict policies.

@@ -47,6 +47,7 @@ use crate::image::handover::{Claim, Handover, Lineage, Marks, Role, Stance, Take
 use crate::image::import::{Import, Phase, Supplier};
 use crate::image::intake::{ImageStep, Intake, Stage};
 use crate::image::patch::{MarkedView, Patch};
+use crate::image::withdrawals::Withdrawal;
 use crate::image::{Description, ImageAsk, ImageReply, Layout, Page as ImagePage, Part as ImagePart};
 use crate::keys;
 use crate::machine::ReferencedChunk;
@@ -164,7 +165,7 @@ fn formats() -> Vec<Format> {
         FailedAttempt
         GovernAnswer GovernAsk Grant Group Guard Head HeldLeases Hello Holder ImageAsk ImagePage ImagePart ImageReply
         ImageStep Import Inode Inspection Intake Invitation KeptPath KeyCommand KeyTerms Kind Labels Layout LazyMirror
-        MarkedView Patch
+        MarkedView Patch Withdrawal
         LazyStatus Lease LeaseInvalidation Located Location Locator LocatorStep Lock LockKind LockSet Locks MemberState
         Membership MirrorDestination MirrorFailure MirrorOp MirrorPolicy MirrorRequest MirrorResponse MirrorState
         MirrorStep Move Name Nameless NewGroup Node NodeJoin NodeStatus NumberSkip Offer Offered Op OptionalFields

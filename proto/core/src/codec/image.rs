@@ -5,6 +5,7 @@ use crate::image::handover::{Claim, Handover, Lineage, Marks, Role, Stance, Take
 use crate::image::import::{Import, Phase, Supplier};
 use crate::image::intake::{ImageStep, Intake, Stage};
 use crate::image::patch::{MarkedView, Patch};
+use crate::image::withdrawals::Withdrawal;
 use crate::image::{Description, ImageAsk, ImageReply, Layout, Page, Part};
 use crate::machine::ReferencedChunk;
 
@@ -13,6 +14,7 @@ code_struct!(Description { site, name, level, has_users, volumes });
 code_struct!(Page { records, end });
 code_struct!(Patch { spans, end, digest });
 code_struct!(MarkedView { id, count });
+code_enum!(Withdrawal { 1 => Tree(tree), 2 => Erasure(erasure), 3 => User { id, name } });
 code_struct!(Layout { spaces });
 code_struct!(ReferencedChunk { chunk, pg, len });
 
@@ -90,6 +92,8 @@ code_enum!(ImageAsk {
     56 => StagePatch { round, part, spans },
     57 => Continuity,
     58 => RestoreWithOwners { backup, image, owners },
+    210 => Withdrawals { space, from },
+    211 => Withdraw { space, list },
 });
 code_enum!(ImageReply {
     1 => Done,
@@ -107,4 +111,5 @@ code_enum!(ImageReply {
     13 => Counted(chunks),
     14 => Patch(patch),
     15 => Continuity(number),
+    210 => Withdrawals { list, next },
 });

@@ -104,6 +104,7 @@ code_enum!(MirrorRequest {
     140 => Restrictions { volume, after },
     141 => CheckUnrestricted { volume, from, to },
     142 => Inheritance { volume },
+    212 => CheckErased { volume, trees },
 });
 code_struct!(DependentsReport { token, mirror, dependents, awaited });
 code_enum!(MirrorResponse {

@@ -6,6 +6,7 @@ use super::handover::{Claim, Takeover};
 use super::import::Import;
 use super::patch::{MarkedView, Patch};
 use super::replicas::Counted;
+use super::withdrawals::Withdrawal;
 use super::{Description, Layout, Page, Part, Record};
 use crate::codec::{self, CodecError};
 use crate::ids::{ChunkId, SiteId, SpaceId, VolumeId};
@@ -92,6 +93,10 @@ pub enum ImageAsk {
     Continuity,
     /// From feature level 12: `Restore`, for an image that has [owners](Layout::owners) of groups. `Started`.
     RestoreWithOwners { backup: String, image: Description, owners: Vec<SpaceId> },
+    /// For any group, from feature level 12: [`super::withdrawals::page`]. Nodes only. `Withdrawals`.
+    Withdrawals { space: SpaceId, from: Bytes },
+    /// For any group, from feature level 12: applies those that are new. Nodes and standbys only. `Done`.
+    Withdraw { space: SpaceId, list: Vec<Withdrawal> },
 }
 
 /// The reply to an [`ImageAsk`].
@@ -129,6 +134,8 @@ pub enum ImageReply {
     Patch(Patch),
     /// A random number. If two replies have the same, the group has lost no entry between them.
     Continuity(u64),
+    /// A page, and the key at which the next starts.
+    Withdrawals { list: Vec<Withdrawal>, next: Bytes },
 }
 
 impl ImageAsk {

@@ -167,6 +167,9 @@ pub enum MirrorRequest {
     CheckUnrestricted { volume: VolumeId, from: Epoch, to: Epoch },
     /// Asks for what `Policies` leaves out. The response is `Inheritance`.
     Inheritance { volume: String },
+    /// Asks whether a volume withholds these directories and files, which the caller has erased. The response is `Done`,
+    /// or an error.
+    CheckErased { volume: VolumeId, trees: Vec<Birth> },
 }
 
 /// The versions in a mirror that releases at its site were made from. The source keeps them from being retired.

@@ -13,6 +13,7 @@ use crate::governance::hints::Birth;
 use crate::ids::{Epoch, SpaceId, VolumeId};
 use crate::namespace::bindings::{Bindings, Bound, mirror_token};
 use crate::namespace::fail::Fail;
+use crate::namespace::inode::Kind;
 use crate::namespace::labels::ancestry;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::restrictions::{Restriction, RestrictionSummary, page, space_of};
@@ -24,6 +25,8 @@ use crate::{codec, keys};
 
 /// A response ends with the page that reaches this size.
 const RESPONSE_BYTES: usize = 64 << 10;
+/// The most paths in an error.
+const MAX_NAMED: usize = 5;
 
 /// How much of a source's restrictions has been read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -173,6 +176,44 @@ fn is_published(view: &dyn View, volume: VolumeId, dir: Birth) -> Result<bool, V
         }
     }
     Ok(false)
+}
+
+/// Checks that a volume serves none of the directories and files that its former source has erased.
+pub fn check_erased(view: &dyn View, volume: VolumeId, trees: &[Birth]) -> Result<Result<(), Refusal>, ViewError> {
+    let check = || -> Result<(), Fail> {
+        let space = records::head(view, volume)?.space;
+        let mut paths: Vec<String> = Vec::new();
+        for tree in trees {
+            if paths.len() < MAX_NAMED && !Restriction::of(view, space, *tree)?.is_erased {
+                paths.extend(served_at(view, volume, *tree)?);
+            }
+        }
+        if paths.is_empty() {
+            return Ok(());
+        }
+
+        let why = format!(
+            "the source still serves data that was erased here: erase those versions there too, at feature level 12, and \
+             delete any file of a run that is left. Its volume has {}",
+            paths.join(", ")
+        );
+        Err(Refusal::Invalid { why }.into())
+    };
+    split(check())
+}
+
+/// Only a version counts in a snapshot. A run's file cannot be erased by itself, and the common snapshot must stay.
+fn served_at(view: &dyn View, volume: VolumeId, tree: Birth) -> Result<Option<String>, Fail> {
+    let mut epoch: Option<Epoch> = None;
+    loop {
+        let inode = records::inode_if(&seen(view, volume, epoch)?, volume, tree.ino)?;
+        if inode.is_some_and(|inode| inode.btime == tree.time && (epoch.is_none() || inode.kind == Kind::Directory)) {
+            return Ok(Some(path_of(view, volume, &Target { epoch, ino: tree.ino, name: None })?));
+        }
+
+        let Some(next) = snapshot::above(view, volume, epoch.unwrap_or(snapshot::NONE))? else { return Ok(None) };
+        epoch = Some(next.epoch);
+    }
 }
 
 /// Checks that a site which cannot enforce restrictions may have the difference between two snapshots. An erased version

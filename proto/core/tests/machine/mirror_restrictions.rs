@@ -3,7 +3,11 @@
 use weft_core::entry::Command;
 use weft_core::governance::hints::Birth;
 use weft_core::ids::{Epoch, Ino};
-use weft_core::mirror::restrictions::{RestrictionCursor, all, changes, check_unrestricted, inherited_late};
+use weft_core::image::withdrawals::{self, Withdrawal};
+use weft_core::image::{END, START};
+use weft_core::mirror::restrictions::{
+    RestrictionCursor, all, changes, check_erased, check_unrestricted, inherited_late,
+};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::restrictions::{Inherited, Restriction};
 use weft_core::namespace::step::Step;
@@ -89,4 +93,20 @@ fn restrictions_are_purged_with_their_space() {
     while group.own(Command::Step(Step::DropVolume { volume: VOLUME })).reply == Ok(Outcome::Stepped { more: true }) {}
     assert!(all(&group.records, SPACE).unwrap().is_empty());
     assert_eq!(Restriction::of(&group.records, SPACE, dir(10)).unwrap(), Restriction::default());
+}
+
+#[test]
+fn a_new_source_must_withhold_only_the_erased_data_that_it_has() {
+    let mut group = Group::new();
+    let model = Birth::from(&group.create("model"));
+    take(&mut group, VOLUME, "common");
+    let check = |group: &Group| check_erased(&group.records, VOLUME, &[dir(999), model]).unwrap();
+    assert!(check(&group).unwrap_err().to_string().contains("Its volume has /model"));
+
+    let list = vec![(model, Restriction::erased())];
+    group.own(Command::Step(Step::Restrict { volume: VOLUME, list })).reply.unwrap();
+    assert_eq!(check(&group), Ok(()));
+
+    restrict(&mut group, 998, Restriction::inheriting(vec![Inherited::new("risk", "/loans@1")]));
+    assert_eq!(withdrawals::page(&group.records, SPACE, &START).unwrap(), (vec![Withdrawal::Tree(model)], END));
 }

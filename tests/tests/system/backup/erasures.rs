@@ -106,4 +106,11 @@ fn erasures_and_inheritance_pass_through_a_mirror_to_its_subscriber() {
     wait_for("the edge's own search", || fails(&there, read_report) && !is_warned(&there));
     there.fails(read_report, "denied");
     assert!(there.run("weft audit | grep policy-covered").contains("weft.cluster"));
+
+    between.run("weft mirror promote v");
+    let former = hub.shell();
+    former.run("weft model erase /v/knn@1 --reason request; weft mirror reverse v --continuous");
+    wait_for("the stall", || former.run("weft mirror status v").contains("Its volume has /knn/1"));
+    between.run("weft model erase /v/knn@1 --reason request");
+    former.run("weft mirror status v --wait");
 }

@@ -78,8 +78,17 @@ fn audits_and_erasures_account_for_a_standby() {
     assert!(here.run("weft audit --path /v/d 2>&1").contains("reads at a standby"));
     assert!(here.run("weft dataset erase /v/d@1 --dry-run").contains("standby standby"));
 
-    drop(home);
     assert!(there.run("weft site failover home 2>&1").contains("repeat the erasures"));
+    here.run("weft dataset erase /v/d@1 --reason request; weft user revoke bob");
+    there.run("weft cat /v/d/1/f; weft site failover home --fence");
+
+    trust_by(&away, &home, "home", &["--standby"]);
+    here.run("weft site standby --from standby --accept-loss --wait");
+    for shell in [&here, &there] {
+        shell.fails("weft cat /v/d/1/f", "erased");
+        shell.fails("weft user renew bob --out again", "no such user");
+    }
+    assert!(there.run("weft audit").contains("erasure-recovered"));
 }
 
 #[test]

@@ -1,0 +1,57 @@
+//! Hands this cluster's [withdrawals](weft_core::image::withdrawals) to its source, before a round can discard them.
+
+use weft_core::ids::{GroupId, SpaceId};
+use weft_core::image::withdrawals::Withdrawal;
+use weft_core::image::{Description, END, ImageAsk, ImageReply, Part, START};
+use weft_core::level::FeatureLevel;
+use weft_core::refusal::Refusal;
+use weft_proto::image::ImageCalls;
+
+use super::Source;
+use crate::image::Images;
+use crate::meta::Group;
+use crate::mirror::link::unexpected;
+
+/// The cluster state is last, so the source records an erasure only once it withholds the version.
+pub(super) async fn hand_over(images: &Images, system: &Group, source: &Source) -> Result<(), Refusal> {
+    if system.cluster_level() < FeatureLevel::REFERENCES {
+        return Ok(());
+    }
+
+    let here = system.read(Description::read).await?;
+    for (group, part) in here.parts() {
+        let space = part.space();
+        let mut from = START;
+        while from != END {
+            let reply = images.call(group, ImageAsk::Withdrawals { space, from }).await?;
+            let ImageReply::Withdrawals { list, next } = reply else { return Err(unexpected()) };
+            if !list.is_empty() {
+                send(source, space, list).await?;
+            }
+            from = next;
+        }
+    }
+    Ok(())
+}
+
+async fn send(source: &Source, space: SpaceId, list: Vec<Withdrawal>) -> Result<(), Refusal> {
+    let ImageReply::Found { cluster: Some(theirs), .. } = source.ask(GroupId::SYSTEM, &ImageAsk::Probe).await? else {
+        return Err(unexpected());
+    };
+    let Some((group, part)) = theirs.parts().into_iter().find(|(_, part)| part.space() == space) else { return Ok(()) };
+
+    if theirs.level >= FeatureLevel::REFERENCES {
+        return source.ask(group, &ImageAsk::Withdraw { space, list }).await.map(drop);
+    }
+    // A standby is upgraded before its source, and has that one's own records then.
+    if part == Part::Cluster {
+        return Ok(());
+    }
+
+    let why = format!(
+        "following site {} would undo erasures, which it cannot take below feature level 12: install a newer weft \
+         there, and run `weft cluster upgrade`",
+        source.name
+    );
+    Err(Refusal::Invalid { why })
+}
