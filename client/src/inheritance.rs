@@ -36,6 +36,19 @@ impl Client {
         }
     }
 
+    /// The [progress](weft_core::governance::uncovered::progress) of each strict policy that the caller sees.
+    pub async fn search_progress(&self) -> Result<Vec<(String, (u64, u64))>> {
+        if !self.is_authenticated() {
+            return Ok(Vec::new());
+        }
+        match self.ask(GovernAsk::SearchProgress).await {
+            Ok(GovernAnswer::SearchProgress(policies)) => Ok(policies),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// The names of the strict policies that the caller sees, sorted.
     pub async fn strict_policies(&self) -> Result<Vec<String>> {
         match self.ask(GovernAsk::StrictPolicies).await {

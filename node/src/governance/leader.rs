@@ -138,6 +138,7 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
     };
     let answer = match ask {
         GovernAsk::Rules => visible_rules(view, caller, now.secs),
+        GovernAsk::SearchProgress => search_progress(view, caller.as_ref()),
         GovernAsk::StrictPolicies => visible_strict(view, caller.as_ref()).map(GovernAnswer::StrictPolicies),
         GovernAsk::Uncovered => visible_uncovered(view, caller.as_ref()).map(GovernAnswer::Uncovered),
         GovernAsk::Requests => {
@@ -228,6 +229,15 @@ fn visible_uncovered(view: &dyn View, caller: Option<&Principal>) -> Result<Vec<
     let mut list = governance::uncovered::list(view)?;
     list.retain(|(name, _)| rules.policy(name).zip(caller).is_some_and(|(policy, user)| user.sees(policy.tenant)));
     Ok(list)
+}
+
+fn search_progress(view: &dyn View, caller: Option<&Principal>) -> Result<GovernAnswer, ViewError> {
+    let mut all = Vec::new();
+    for policy in visible_strict(view, caller)? {
+        let progress = governance::uncovered::progress(view, &policy)?;
+        all.push((policy, progress));
+    }
+    Ok(GovernAnswer::SearchProgress(all))
 }
 
 fn visible_strict(view: &dyn View, caller: Option<&Principal>) -> Result<Vec<String>, ViewError> {

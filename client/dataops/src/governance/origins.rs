@@ -63,14 +63,14 @@ pub(super) async fn resolve(fs: &Fs, given: &str) -> Result<String> {
 }
 
 /// The longest beginning of a path that exists, and that the caller may follow.
-pub(crate) struct Nearest {
+pub(super) struct Nearest {
     pub(super) path: String,
-    pub(crate) governing: Governing,
+    pub(super) governing: Governing,
     /// Why the whole path cannot be followed.
     pub(super) obstacle: Option<Error>,
 }
 
-pub(crate) async fn nearest(fs: &Fs, mut path: &str) -> Result<Nearest> {
+pub(super) async fn nearest(fs: &Fs, mut path: &str) -> Result<Nearest> {
     let mut obstacle = None;
     loop {
         let whole = if path.is_empty() { "/" } else { path };

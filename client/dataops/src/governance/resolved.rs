@@ -29,7 +29,7 @@ pub(crate) struct ResolvedOrigins {
 #[serde(default)]
 pub(crate) struct ResolvedOrigin {
     /// Its path in the cluster at the time; empty if it had none.
-    pub(crate) path: String,
+    pub(super) path: String,
     /// The name of the volume, which tells it from its clones.
     pub(super) volume: String,
     /// The directories that were read, and all above them.

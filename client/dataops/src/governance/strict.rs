@@ -201,6 +201,8 @@ pub(super) async fn after_attaching(fs: &Fs, name: &str, orphans: Orphans) -> Re
         return Ok(Vec::new());
     }
 
+    // This search may be interrupted, and it misses the retired versions that endpoints still serve.
+    Box::pin(fs.client().govern(Change::MarkUncovered { policy: name.into() })).await?;
     let done = cover(fs, name, orphans).await?;
     done.check().map_err(|error| Error::Conflict(format!("policy {name} is attached, but {error}")))?;
     let done = other_sites::warn(fs, name, false, done).await?;

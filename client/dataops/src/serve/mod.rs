@@ -122,7 +122,7 @@ pub enum Event {
     /// A version did not start, or one of its servers exited or hung.
     Failed { version: u64, reason: String, retry_in_s: u64 },
     /// A route cannot be resolved. It keeps its version, unless the path now holds another model or that version
-    /// is erased.
+    /// is erased or may lack a strict policy.
     Unresolved { route: String, reason: String },
 }
 

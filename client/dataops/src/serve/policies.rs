@@ -1,5 +1,6 @@
 //! Follows the policies and the erasure of the versions that are served.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
@@ -11,11 +12,10 @@ use weft_core::governance::hints::Birth;
 
 use super::supervisor::Id;
 use crate::error::{At, Error, Result};
-use crate::governance::inheritance::{InputPolicies, governing};
+use crate::governance::inheritance::governing;
 use crate::governance::inputs::Origins;
-use crate::governance::origins::nearest;
 use crate::path::join;
-use crate::release::{Details, Erasure, Input, Ledger};
+use crate::release::Erasure;
 
 /// What the policies of all versions so far mean for the endpoint.
 pub(super) struct Policies {
@@ -87,8 +87,10 @@ pub(super) struct VersionWatch<'a> {
     is_at_path: bool,
     /// Its identity, as an origin of the log.
     origin: Option<Value>,
-    /// The paths of its inputs and its source.
-    inputs: Vec<String>,
+    /// For each strict policy, the events whose searches were complete while the version was at its path.
+    searched: BTreeMap<String, u64>,
+    /// A strict policy that the version might have inherited, had it stayed at its path.
+    pub(super) missed_policy: Option<String>,
     pub(super) governing: Governing,
 }
 
@@ -102,7 +104,8 @@ impl<'a> VersionWatch<'a> {
             ledger: None,
             is_at_path: false,
             origin: None,
-            inputs: Vec::new(),
+            searched: BTreeMap::new(),
+            missed_policy: None,
             governing: Governing::default(),
         }
     }
@@ -112,20 +115,20 @@ impl<'a> VersionWatch<'a> {
     }
 
     /// Call it before the version answers.
-    pub(super) async fn load_lineage(&mut self) -> Result<()> {
+    pub(super) async fn load_origin(&mut self) -> Result<()> {
         let dir = join(self.path, self.id.number);
         let mut own = Origins::default();
         own.add_path(self.fs, &dir, &dir).await?;
         let Some(resolved) = own.resolved(self.fs).await? else { return Ok(()) };
         self.origin = resolved.origins.first().map(|origin| json!(origin));
-
-        let ledger = Ledger::open(self.fs, self.path).await?;
-        self.inputs = input_paths(&ledger.details(self.id.number, Vec::new()).await?);
         Ok(())
     }
 
     /// Fails unless its policies are known afterwards.
     pub(super) async fn refresh(&mut self) -> Result<()> {
+        // First, so that a search that is complete here has seen a version that is found below.
+        let progress = Box::pin(self.fs.client().search_progress()).await?;
+
         let found = match self.fs.locate(join(self.path, self.id.number)).await.map_err(Error::from) {
             Err(error) if error.is_transient() || self.place.is_none() => return Err(error),
             found => found.ok().filter(|dir| dir.found.btime == self.id.created),
@@ -140,14 +143,18 @@ impl<'a> VersionWatch<'a> {
             Ok(Some(now)) => self.governing = now,
             Err(error) if self.is_at_path => return Err(error),
             _ if self.place.is_none() => return Err(gone()),
-            _ => {
-                self.add_policies_of_path().await;
-                if let Err(error) = Box::pin(self.add_policies_of_next_input()).await {
-                    tracing::debug!(%error, "an input's policies are unknown until its next turn");
-                }
-            }
+            _ => self.add_policies_of_path().await,
         }
         self.place = Some((volume, ino));
+
+        self.missed_policy = None;
+        for (policy, (last_event, searched)) in progress {
+            if self.is_at_path {
+                self.searched.insert(policy, searched);
+            } else if last_event > self.searched.get(&policy).copied().unwrap_or(0) {
+                self.note_missed_search(policy);
+            }
+        }
         Ok(())
     }
 
@@ -162,23 +169,18 @@ impl<'a> VersionWatch<'a> {
         }
     }
 
-    /// A version that is gone has no directory that could inherit. One input at a time keeps each round short.
-    async fn add_policies_of_next_input(&mut self) -> Result<()> {
-        let Some(input) = self.inputs.first().cloned() else { return Ok(()) };
-        self.inputs.rotate_left(1);
-
-        let found = nearest(self.fs, &input).await?.governing;
-        let mut policies = InputPolicies::default();
-        policies.add(self.fs, &found, &input).await?;
-
+    /// The search does not matter if the version has the policy anyway, or was cleared.
+    fn note_missed_search(&mut self, policy: String) {
         let known = &mut self.governing;
-        for Inherited { policy, .. } in policies.inherited() {
-            let is_lifted = known.inherited.iter().any(|each| each.policy == policy && each.is_lifted);
-            if !is_lifted && !known.strict.contains(&policy) {
-                known.strict.push(policy);
-            }
+        if known.strict.contains(&policy) || known.inherited.iter().any(|each| each.policy == policy) {
+            return;
         }
-        Ok(())
+
+        if known.attached.contains(&policy) {
+            known.strict.push(policy);
+        } else {
+            self.missed_policy = Some(policy);
+        }
     }
 
     pub(super) fn is_governed(&self) -> bool {
@@ -207,23 +209,4 @@ impl<'a> VersionWatch<'a> {
         }
         Ok(Erasure::find(self.fs, self.path, self.id.number, Some(digest)).await?.is_some())
     }
-}
-
-fn input_paths(details: &Details) -> Vec<String> {
-    // A copy repeats the inputs of its origin, which may have been cleared.
-    if let Some(origin) = &details.provenance.origin {
-        return vec![join(&origin.path, origin.version)];
-    }
-
-    let info = &details.release.info;
-    let mut paths: Vec<String> = info.dependencies().map(|id| join(&id.path, id.version)).collect();
-    for input in &info.inputs {
-        if let Input::Snapshot { path, .. } = input {
-            paths.push(path.clone());
-        }
-    }
-    if let Some(resolved) = &details.provenance.resolved {
-        paths.extend(resolved.origins.iter().map(|origin| origin.path.clone()).filter(|path| !path.is_empty()));
-    }
-    paths
 }

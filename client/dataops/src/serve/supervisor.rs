@@ -1,7 +1,7 @@
 //! Keeps servers running for the version of each route.
 //!
 //! Invariant: an arm moves only to a version that is ready, and a version is stopped only once no arm leads to it, or
-//! it is erased.
+//! it is erased, or it has left its path and may lack a strict policy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -251,31 +251,42 @@ struct Keeper<'a> {
 
 impl Keeper<'_> {
     async fn run(self) {
-        let mut version = VersionWatch::new(self.context.models.fs(), self.context.path, self.key.version);
-        let Some(model) = self.until_stopped(self.fetch(&mut version)).await else { return };
+        loop {
+            let mut version = VersionWatch::new(self.context.models.fs(), self.context.path, self.key.version);
+            let Some(model) = self.until_stopped(self.fetch(&mut version)).await else { return };
 
-        // An erasure drops the servers, which kills them without a drain, and then the copy.
-        tokio::select! {
-            () = Box::pin(self.keep_replicas(&model)) => {}
-            () = Box::pin(self.until_erased(&mut version, &model)) => {}
+            // A withdrawal drops the servers, which kills them without a drain, and then the copy.
+            let error = tokio::select! {
+                () = Box::pin(self.keep_replicas(&model)) => return,
+                error = Box::pin(self.until_withdrawn(&mut version, &model)) => error,
+            };
+
+            self.pool.clear();
+            self.tell(Change::Condition);
+            let route = self.key.version.number.to_string();
+            (self.context.report)(Event::Unresolved { route, reason: error.to_string() });
+
+            // An erasure is final. Any other version starts again if it returns to its path.
+            if version.missed_policy.is_none() {
+                return;
+            }
         }
     }
 
     /// While the cluster does not answer, the version keeps the policies that it had.
-    async fn until_erased(&self, version: &mut VersionWatch<'_>, model: &Model) {
+    async fn until_withdrawn(&self, version: &mut VersionWatch<'_>, model: &Model) -> Error {
         loop {
             sleep(POLICY_INTERVAL).await;
             if let Err(error) = self.apply_policies(version, model).await {
                 tracing::debug!(%error, "failed to check the policies of a version");
             }
+            if let Some(error) = missed_policy(version) {
+                return error;
+            }
             if matches!(version.is_erased(&model.digest).await, Ok(true)) {
-                break;
+                return erased(version);
             }
         }
-
-        self.pool.clear();
-        let route = self.key.version.number.to_string();
-        (self.context.report)(Event::Unresolved { route, reason: erased(version).to_string() });
     }
 
     async fn apply_policies(&self, version: &mut VersionWatch<'_>, model: &Model) -> Result<()> {
@@ -294,8 +305,11 @@ impl Keeper<'_> {
         }
 
         let model = Model::fetch(models, path, self.key.version.number, version.is_governed()).await?;
-        Box::pin(version.load_lineage()).await?;
+        Box::pin(version.load_origin()).await?;
         self.apply_policies(version, &model).await?;
+        if let Some(error) = missed_policy(version) {
+            return Err(error);
+        }
         if version.is_erased(&model.digest).await? { Err(erased(version)) } else { Ok(model) }
     }
 
@@ -402,4 +416,13 @@ impl Keeper<'_> {
 
 fn erased(version: &VersionWatch<'_>) -> Error {
     Error::NotFound(format!("{} has been erased", version.name()))
+}
+
+fn missed_policy(version: &VersionWatch<'_>) -> Option<Error> {
+    let policy = version.missed_policy.as_ref()?;
+    Some(Error::Denied(format!(
+        "{} is retired or out of reach, and strict policy {policy} may now govern its inputs: point the route at a \
+         published version",
+        version.name()
+    )))
 }

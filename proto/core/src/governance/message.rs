@@ -61,6 +61,8 @@ pub enum GovernAsk {
     ReceivedProtections { slot: SlotId, token: u64 },
     /// `StrictPolicies`: those that the caller sees. Nodes before feature level 12 lack it.
     StrictPolicies,
+    /// `SearchProgress`, of the strict policies that the caller sees. Nodes before feature level 12 lack it.
+    SearchProgress,
     /// `Uncovered`: those that the caller sees. Nodes before feature level 12 lack it.
     Uncovered,
     /// `LiftRequests`; see [`super::lifts::list`]. Needs feature level 12.
@@ -271,6 +273,8 @@ pub enum GovernAnswer {
     MayHaveDependent(bool),
     /// Their names, sorted.
     StrictPolicies(Vec<String>),
+    /// By policy; see [`super::uncovered::progress`].
+    SearchProgress(Vec<(String, (u64, u64))>),
     /// See [`super::uncovered::list`].
     Uncovered(Vec<(String, u64)>),
     /// See [`crate::access::guard::Judge::namesakes`].

@@ -45,6 +45,15 @@ pub fn list(view: &dyn View) -> Result<Vec<(String, u64)>, ViewError> {
     Ok(urgent.map(|each| (each.policy, each.events)).collect())
 }
 
+/// The number of a policy's last event that was not deferred, and the count at which its last complete search began.
+///
+/// # Errors
+/// As [`pending`].
+pub fn progress(view: &dyn View, policy: &str) -> Result<(u64, u64), ViewError> {
+    let (events, searched) = counts(view, policy)?;
+    Ok((events.saturating_sub(deferred(view, policy)?), searched))
+}
+
 /// The policy need not be strict, or exist, yet.
 pub(crate) fn mark(out: &mut Overlay<'_>, policy: &str) -> Result<(), ViewError> {
     if deferred(out, policy)? > 0 {
@@ -100,6 +109,7 @@ mod tests {
         mark(&mut out, "risk").unwrap();
         defer(&mut out, "risk").unwrap();
         assert_eq!(list(&out).unwrap(), [("risk".to_string(), 3)]);
+        assert_eq!(progress(&out, "risk").unwrap(), (2, 0));
 
         clear(&mut out, "risk", 2).unwrap();
         assert_eq!(pending(&out).unwrap(), [PendingSearch { policy: "risk".into(), events: 3, is_deferred: true }]);

@@ -81,7 +81,7 @@ fn a_policy_reaches_earlier_logs_and_retired_versions() {
 
     shell.run("weft model retire /derived@1; weft policy set p --strict");
     shell.fails("weft --credential ben stream consume calls --from-beginning", "denied");
-    wait_for("the need for a key", || retired.post("/", "", "").status == 401);
+    wait_for("the end of the retired version", || retired.post("/", "", "").status == 503);
 
     shell.run("weft policy lift p /streams/calls --reason reviewed");
     shell.fails(&format!("weft model serve /v/m --listen :0 --log-topic calls {COMMAND}"), "has been lifted");
