@@ -10,7 +10,7 @@ use weft_client::{Connector, Cred, Expect, Refusal};
 use crate::api::RIGHTS_TTL;
 use crate::dir::Dir;
 use crate::error::{Error, Result};
-use crate::topic::{Config, Topics};
+use crate::topic::{Config, Topic, Topics};
 use crate::{Code, Producer};
 
 /// Names the versions whose answers a topic has. The search for derived data reads it.
@@ -28,7 +28,8 @@ pub struct Feed {
     policies: Vec<Inherited>,
     /// Whether the topic of `open` has them.
     has_inherited: bool,
-    origins: Vec<Value>,
+    /// `None` unless it is an endpoint's log.
+    origins: Option<Vec<Value>>,
     /// Whether the topic of `open` names them.
     has_recorded: bool,
 }
@@ -44,7 +45,7 @@ impl Feed {
             open: None,
             policies: Vec::new(),
             has_inherited: false,
-            origins: Vec::new(),
+            origins: None,
             has_recorded: false,
         };
         feed.open = match feed.connect().await {
@@ -85,8 +86,8 @@ impl Feed {
 
     /// Sets the resolved origins of the records. Nothing more is sent to a topic before it names them.
     pub fn set_origins(&mut self, origins: &[Value]) {
-        if self.origins != origins {
-            self.origins = origins.to_vec();
+        if self.origins.as_deref() != Some(origins) {
+            self.origins = Some(origins.to_vec());
             self.has_recorded = false;
         }
     }
@@ -106,14 +107,17 @@ impl Feed {
             None => self.connect().await?,
         };
 
-        let (_, producer) = self.open.insert(open);
+        let (fs, producer) = self.open.insert(open);
         // Each time, since a policy may have been lifted or detached.
         if !self.policies.is_empty() {
             Box::pin(restrict(&producer.topic().dir, &self.policies, !self.has_inherited)).await?;
             self.has_inherited = true;
         }
-        if !self.has_recorded && !self.origins.is_empty() {
-            Box::pin(record(&producer.topic().dir, &self.origins)).await?;
+        if !self.has_recorded
+            && fs.client().is_authenticated()
+            && let Some(origins) = &self.origins
+        {
+            Box::pin(record(producer.topic(), origins)).await?;
             self.has_recorded = true;
         }
         Ok(producer)
@@ -186,7 +190,8 @@ async fn restrict(dir: &Dir, policies: &[Inherited], is_first: bool) -> Result<(
 }
 
 /// Adds to the origins in [`SERVED`], which several endpoints may share.
-async fn record(dir: &Dir, origins: &[Value]) -> Result<()> {
+async fn record(topic: &Topic, origins: &[Value]) -> Result<()> {
+    let dir = &topic.dir;
     let invalid = |why: String| Error::new(Code::InvalidConfig, format!("the topic's {SERVED} is invalid: {why}"));
     loop {
         let mut expect = Expect::Absent;
@@ -194,12 +199,15 @@ async fn record(dir: &Dir, origins: &[Value]) -> Result<()> {
         if let Some((revision, stored)) = dir.read(SERVED).await? {
             expect = Expect::Entry(revision);
             document = serde_json::from_slice(&stored).map_err(|error| invalid(error.to_string()))?;
+        } else if topic.reader(0).await?.is_some_and(|reader| reader.offsets().end > 0) {
+            // Weft 0.2.1 may have logged any version here, so the topic is an orphan.
+            document["resolved"]["origins"] = json!([{ "path": "(the source of its first records)", "partial": true }]);
         }
 
         let known = document.pointer_mut("/resolved/origins").and_then(Value::as_array_mut);
         let known = known.ok_or_else(|| invalid("it has no origins".into()))?;
         let new: Vec<Value> = origins.iter().filter(|origin| !known.contains(origin)).cloned().collect();
-        if new.is_empty() {
+        if new.is_empty() && !matches!(expect, Expect::Absent) {
             return Ok(());
         }
         known.extend(new);

@@ -3,6 +3,8 @@
 //! Each file appears complete or not at all, and what exists is kept unless it is to be overwritten, so an interrupted
 //! restore can be repeated. The tree is built in place: a policy may govern its path, and no other.
 
+mod marks;
+
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -22,6 +24,7 @@ use weft_core::namespace::snapshot::{DIRECTORY, Snapshot};
 use weft_core::namespace::switch::Revision;
 use weft_core::refusal::{Reason, Refusal};
 
+use self::marks::Marks;
 use super::compare::Comparison;
 use super::error::at;
 use super::{Error, Fs, Result, path_of};
@@ -95,6 +98,13 @@ impl Fs {
             restored: Mutex::new(restored),
         };
 
+        let mut marks = Marks::new();
+        if options.to.is_some() {
+            for (name, dir) in names.iter().zip(&chain[1..]) {
+                marks.extend(Box::pin(job.marks_of(dir, Some(name))).await.map_err(at(path))?);
+            }
+        }
+
         let mut parents = Vec::new();
         let top = chain[chain.len() - 1].clone();
         let entry = match &options.to {
@@ -108,9 +118,10 @@ impl Fs {
                 return Err(Error::new(target, Refusal::Invalid { why: why.into() }));
             }
             Some(entry) => {
-                job.run(Item { source: top, parent: entry.parent, name: entry.name, path: target.clone() }).await?
+                job.run(Item { source: top, parent: entry.parent, name: entry.name, path: target.clone(), marks })
+                    .await?
             }
-            None => job.fill(Dir { source: top, ino: Ino::ROOT, path: target.clone(), is_new: false }).await?,
+            None => job.fill(Dir { source: top, ino: Ino::ROOT, path: target.clone(), is_new: false, marks }).await?,
         }
 
         for (source, ino) in parents.iter().rev() {
@@ -202,6 +213,7 @@ struct Item {
     parent: Ino,
     name: Name,
     path: PathBuf,
+    marks: Marks,
 }
 
 /// A directory of the snapshot, and the one that it is restored into.
@@ -210,6 +222,8 @@ struct Dir {
     ino: Ino,
     path: PathBuf,
     is_new: bool,
+    /// For its new entries. A directory that existed gets none itself, since it may hold other data.
+    marks: Marks,
 }
 
 struct Job<'a> {
@@ -243,7 +257,8 @@ impl Job<'_> {
                     return Err(Refusal::Invalid { why: why.into() }.into());
                 }
                 None => {
-                    let ino = self.make_directory(source, parent, name).await?;
+                    let marks = Box::pin(self.marks_of(source, Some(name))).await?;
+                    let ino = self.make_directory(source, parent, name, &marks).await?;
                     made.push((source.clone(), ino));
                     ino
                 }
@@ -277,7 +292,13 @@ impl Job<'_> {
 
                 let items = page.entries.into_iter().filter_map(|entry| {
                     let path = dir.path.join(path_of(entry.name.as_bytes()));
-                    Some(Item { source: entry.attr?, parent: dir.ino, name: entry.name, path })
+                    Some(Item {
+                        source: entry.attr?,
+                        parent: dir.ino,
+                        name: entry.name,
+                        path,
+                        marks: dir.marks.clone(),
+                    })
                 });
                 let (linked, single): (Vec<Item>, Vec<Item>) = items.partition(|item| is_linked(&item.source));
                 for (items, concurrency) in [(single, CONCURRENCY), (linked, 1)] {
@@ -314,7 +335,11 @@ impl Job<'_> {
     }
 
     async fn restore_entry(&self, item: Item) -> crate::Result<Option<Dir>> {
-        let Item { source, parent, name, path } = item;
+        let Item { source, parent, name, path, mut marks } = item;
+        if self.options.to.is_some() {
+            marks.extend(Box::pin(self.marks_of(&source, None)).await?);
+        }
+
         let existing = self.existing(parent, &name).await?;
         if source.flags().has(Flags::LEDGER) && self.options.to.is_none() {
             if !matches!(&existing, Some(Found::Inode(attr)) if Revision::from(attr) == Revision::from(&source)) {
@@ -331,11 +356,11 @@ impl Job<'_> {
         match &existing {
             Some(Found::Inode(attr)) if is_dir && attr.kind == Kind::Directory => {
                 self.keep_policies(&source, attr.ino).await?;
-                return Ok(Some(Dir { source, ino: attr.ino, path, is_new: false }));
+                return Ok(Some(Dir { source, ino: attr.ino, path, is_new: false, marks }));
             }
             None if is_dir => {
-                let ino = self.make_directory(&source, parent, &name).await?;
-                return Ok(Some(Dir { source, ino, path, is_new: true }));
+                let ino = self.make_directory(&source, parent, &name, &marks).await?;
+                return Ok(Some(Dir { source, ino, path, is_new: true, marks: Marks::new() }));
             }
             Some(Found::Inode(attr)) if is_same => {
                 if is_linked(&source) {
@@ -353,7 +378,7 @@ impl Job<'_> {
 
         let entry = ResolvedParent { volume: self.now.clone(), parent, name };
         let first_name = self.links.lock().get(&source.ino).copied();
-        self.make_file(&source, entry, existing.is_some()).await?;
+        self.make_file(&source, entry, existing.is_some(), &marks).await?;
 
         let mut restored = self.restored.lock();
         if first_name.is_some() && first_name != self.links.lock().get(&source.ino).copied() {
@@ -377,10 +402,16 @@ impl Job<'_> {
         }
     }
 
-    async fn make_directory(&self, source: &Attr, parent: Ino, name: &Name) -> crate::Result<Ino> {
+    async fn make_directory(&self, source: &Attr, parent: Ino, name: &Name, marks: &Marks) -> crate::Result<Ino> {
         let cred = weft_core::entry::Cred { umask: 0, ..self.fs.cred.clone() };
         let made = self.now.mkdir(&cred, parent, name.clone(), source.mode | 0o700).await?;
-        if let Err(error) = self.keep_policies(source, made.ino).await {
+
+        // In this order, a concurrent search either finds the copy or has restricted the original.
+        let protect = async {
+            self.mark(made.ino, marks).await?;
+            self.keep_policies(source, made.ino).await
+        };
+        if let Err(error) = Box::pin(protect).await {
             self.now.rmdir(&cred, parent, name.clone()).await?;
             return Err(error);
         }
@@ -430,7 +461,7 @@ impl Job<'_> {
         Ok(lost)
     }
 
-    async fn make_file(&self, source: &Attr, entry: ResolvedParent, replace: bool) -> crate::Result<()> {
+    async fn make_file(&self, source: &Attr, entry: ResolvedParent, replace: bool, marks: &Marks) -> crate::Result<()> {
         let cred = &self.fs.cred;
         let ResolvedParent { parent, name, .. } = entry.clone();
 
@@ -460,6 +491,7 @@ impl Job<'_> {
         self.then.open(cred, source.ino, true, false).await?.close().await?;
 
         let (file, made) = self.now.create_tmpfile(cred, parent, 0o600).await?;
+        Box::pin(self.mark(made.ino, marks)).await?;
         self.share_chunks(source, made.ino, parent).await?;
         self.set_attributes(source, made.ino).await?;
 

@@ -26,6 +26,9 @@ const MAX_INPUTS_BYTES: usize = 512 << 10;
 const FILES: &[u8] = b",\n  \"files\": [";
 /// A longer list of files gets no fingerprints.
 const MAX_FILES_BYTES: usize = 64 << 10;
+/// The inputs of a log topic from Weft 0.2.1 or earlier. They make it an orphan.
+const EARLIER_LOG: &str =
+    r#"{"is_log":true,"resolved":{"origins":[{"path":"(a model whose answers it may hold)","partial":true}]}}"#;
 const KEYS: &[&str] = &[
     "digest",
     "inputs",
@@ -49,11 +52,17 @@ impl Request<'_> {
 
         let mut list = Vec::new();
         let mut bytes = 0;
-        for mut each in page {
-            if !list.is_empty() && (bytes > MAX_INPUTS_BYTES || Instant::now() >= deadline) {
+        for (nth, mut each) in page.into_iter().enumerate() {
+            if nth > 0 && (bytes > MAX_INPUTS_BYTES || Instant::now() >= deadline) {
                 return Ok(GovernAnswer::Products { list, next: each.cursor });
             }
-            if each.product.problem.is_none() {
+            if each.is_sample {
+                // A topic that cannot be read may be a log too.
+                if self.read_document(&each).await.is_ok_and(|sample| !has_logged_call(&sample)) {
+                    continue;
+                }
+                each.product.inputs = EARLIER_LOG.into();
+            } else if each.product.problem.is_none() && each.product.inputs.is_empty() {
                 let inputs = self.read_document(&each).await.and_then(inputs_of);
                 match inputs {
                     Ok(inputs) => each.product.inputs = inputs,
@@ -101,6 +110,11 @@ impl Request<'_> {
         bytes.truncate(unread.len as usize);
         Ok(bytes)
     }
+}
+
+/// An endpoint does not compress its records, and these keys come before the bodies.
+fn has_logged_call(sample: &[u8]) -> bool {
+    [r#""shadow":"#, r#""route_key":"#].iter().all(|key| memchr::memmem::find(sample, key.as_bytes()).is_some())
 }
 
 fn inputs_of(mut bytes: Vec<u8>) -> Result<String, String> {

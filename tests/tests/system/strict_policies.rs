@@ -58,6 +58,30 @@ fn a_denied_governor_covers_what_exists_and_an_approver_lifts_it() {
 }
 
 #[test]
+fn covering_finds_restored_copies_and_logs_without_lineage() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let olga = user(&admin, "olga", "");
+    admin.run(
+        r#"weft volume create v; echo x >f; weft dataset publish f /v/loans
+        weft policy create risk --read u:admin --write u:admin; weft policy attach risk /v/loans
+        weft model publish f /v/m --input /v/loans@1; weft model publish f /v/m; weft snapshot create v@s
+        weft restore /v/m/1 --to /v/copy; weft restore /v/m --to /v/all; weft restore /v/m/1 --to /v/gone
+        weft snapshot create v@t; weft rm -r /v/gone; weft restore /v/copy/f --to /v/single
+        weft stream create calls; echo '{"shadow":false,"route_key":null}' | weft stream produce calls --partition 0
+        weft stream create other; echo x | weft stream produce other --partition 0"#,
+    );
+
+    admin.fails("weft policy set risk --strict", "/v/single is a restored file of /v/m@1");
+    admin.fails("weft rm /v/single; weft policy set risk --strict", "/streams/calls stays open");
+    admin.run("weft policy set risk --strict --orphans restrict");
+    for path in ["/v/copy/f", "/v/all/1/f", "/v/.snapshot/t/gone/f", "/streams/calls/topic.json"] {
+        olga.fails(&format!("weft cat {path}"), "denied");
+    }
+    olga.run("weft cat /v/all/2/f; weft cat /streams/other/topic.json");
+}
+
+#[test]
 fn covering_follows_a_directory_that_contains_a_result() {
     let cluster = Cluster::start_secure(1);
     let admin = cluster.shell();

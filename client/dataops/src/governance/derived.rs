@@ -41,6 +41,10 @@ struct Document {
     run_id: String,
     /// An endpoint's log topic, whose name is no id.
     is_log: bool,
+    /// The birth of the product that it was restored from.
+    copy_of: Option<String>,
+    /// A restored file, which cannot inherit.
+    is_file: bool,
     /// Of the contents of a version's files, unless it has too many.
     fingerprints: Option<BTreeSet<u64>>,
 }
@@ -136,6 +140,7 @@ pub(super) fn find<'a>(
         for (node, own) in graph.nodes.iter().zip(&mut sources) {
             own.extend(node.origins().flat_map(|origin| graph.of_origin(origin)));
             own.extend(graph.possible_bases(node));
+            own.extend(graph.of_restored(node));
         }
 
         let mut found = graph.search(&sources, orphans);
@@ -191,7 +196,7 @@ impl Graph<'_> {
 
         let mut keys = vec![Key::Birth(product.dir), Key::Path(path.clone())];
         match document.digest.as_str() {
-            "" if document.is_log => {}
+            "" if document.is_log || document.copy_of.is_some() => {}
             "" => keys.push(Key::Id(split(&path).1.into())),
             digest => keys.push(Key::Digest(digest.into())),
         }
@@ -405,6 +410,16 @@ impl Graph<'_> {
             let node = &self.nodes[at];
             queue.extend(users[at].iter().map(|user| (*user, node.name())));
             queue.extend(node.take_users_above(&mut trees));
+            if node.document.is_file {
+                if !is_governed[at] && !found.covered.iter().any(|dir| is_within(&node.path, &dir.path)) {
+                    found.problems.push(format!(
+                        "{} is a restored file of {input}: attach the policy to its directory, move it under the \
+                         policy, or delete it and its snapshots",
+                        node.path
+                    ));
+                }
+                continue;
+            }
             if node.product.dir.ino == Ino::ROOT {
                 if !is_governed[at] {
                     let name = node.name();

@@ -129,6 +129,11 @@ pub(crate) fn past_extents(volume: VolumeId) -> KeyRange {
     prefixed(&table(volume, PAST).u8(EXTENT).done())
 }
 
+/// All old versions of a volume's extended attributes.
+pub(crate) fn past_xattrs(volume: VolumeId) -> KeyRange {
+    prefixed(&table(volume, PAST).u8(XATTR).done())
+}
+
 /// All old versions of a volume's directory entries.
 pub(crate) fn past_dirents(volume: VolumeId) -> KeyRange {
     prefixed(&table(volume, PAST).u8(DIRENT).done())

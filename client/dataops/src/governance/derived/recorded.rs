@@ -67,6 +67,15 @@ impl Graph<'_> {
         Ok(())
     }
 
+    pub(super) fn of_restored(&self, copy: &Node) -> Vec<Source> {
+        let Some(original) = copy.document.copy_of.as_deref().and_then(Birth::parse) else { return Vec::new() };
+        let found = prefer(self.get(Key::Birth(original)), |at| self.nodes[*at].volume.id == copy.volume.id);
+        if found.is_empty() {
+            return vec![Source::Missing("(the result that it was restored from)".into())];
+        }
+        found.into_iter().map(Source::Node).collect()
+    }
+
     pub(super) fn of_origin(&self, origin: &ResolvedOrigin) -> Vec<Source> {
         if origin.dangling {
             return vec![Source::Uncertain(origin.path.clone())];

@@ -64,7 +64,7 @@ pub use locate::{DirLookup, Junction, Junctions, VisiblePath};
 pub use locks::LockRights;
 pub use open_files::check_open_file;
 pub use paths::{attachments, byte_quota, is_ledger, path_of};
-pub use products::{Product, UnreadProduct};
+pub use products::{COPY_XATTR_PREFIX, Product, UnreadProduct};
 pub use reads::ReadFacts;
 pub(crate) use requests::check_write_back;
 pub use requests::target_of;

@@ -1,6 +1,7 @@
 //! Finds a volume's *products*: its releases, runs, logged models and log topics. A document names the inputs of each.
 //!
-//! A search pages through the volume's directory entries, and then through those that only its snapshots have.
+//! A search pages through the volume's directory entries, and then through those that only its snapshots have. It then
+//! does the same with extended attributes, which mark the restored copies of products.
 
 use std::ops::ControlFlow;
 
@@ -20,13 +21,19 @@ use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 use crate::{codec, keys};
 
+/// With a product's birth, the name of an empty attribute on a restored copy of that product or of a part of it.
+pub const COPY_XATTR_PREFIX: &str = "user.weft.copy-of.";
+
 const MANIFEST: &[u8] = b"weft-release.json";
 const SERVED: &[u8] = b"weft-served.json";
-const DOCUMENTS: [&[u8]; 4] = [MANIFEST, SERVED, b"run.json", b"model.json"];
+const TOPIC: &[u8] = b"topic.json";
+const DOCUMENTS: [&[u8]; 5] = [MANIFEST, SERVED, TOPIC, b"run.json", b"model.json"];
 const PAGE_ENTRIES: usize = 8192;
 const PAGE_DOCUMENTS: usize = 64;
 /// No run's document is longer, nor the description in a manifest.
 const MAX_READ_BYTES: u64 = 8 << 20;
+/// How much of a topic is read to recognise a log.
+const SAMPLE_BYTES: u64 = 16 << 10;
 
 /// A release, run, logged model or endpoint's log topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,7 +55,7 @@ pub struct Product {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct UnreadProduct {
-    /// Without its inputs.
+    /// Without its inputs, unless it is a restored copy, which has no document.
     pub product: Product,
     /// Where a search finds it again.
     pub cursor: Bytes,
@@ -58,6 +65,8 @@ pub struct UnreadProduct {
     pub len: u64,
     /// Their extents.
     pub extents: Vec<Extent>,
+    /// The bytes are the oldest records of a topic without a document. It is a product only if an endpoint wrote them.
+    pub is_sample: bool,
 }
 
 /// Some products, and the cursor of the next page, which is empty at the end.
@@ -109,11 +118,16 @@ impl Judge<'_> {
 
     fn search_products(&self, cursor: &Bytes) -> Result<Page, Fail> {
         self.require_governor()?;
-        let live = keys::all_dirents(self.volume);
-        let past = keys::past_dirents(self.volume);
-        let is_past = past.contains(cursor);
-        let mut next = if is_past { Bytes::new() } else { past.start.clone() };
-        let mut range = if is_past { past } else { live };
+        let ranges = [
+            keys::all_dirents(self.volume),
+            keys::past_dirents(self.volume),
+            keys::all_xattrs(self.volume),
+            keys::past_xattrs(self.volume),
+        ];
+        let phase = ranges.iter().position(|range| range.contains(cursor)).unwrap_or(0);
+        let is_past = matches!(phase, 1 | 3);
+        let mut next = ranges.get(phase + 1).map_or_else(Bytes::new, |range| range.start.clone());
+        let mut range = ranges[phase].clone();
         if range.contains(cursor) {
             range.start = cursor.clone();
         }
@@ -134,10 +148,14 @@ impl Judge<'_> {
 
         let mut found = Vec::new();
         for document in documents {
+            if let Some(original) = document.copy_of {
+                found.extend(self.restored_copy(document, original)?);
+                continue;
+            }
+
             let mut epoch = None;
-            if let Some(death) = document.death {
-                let first = snapshot::above(self.view, self.volume, Epoch(document.born.0.saturating_sub(1)))?;
-                epoch = first.map(|first| first.epoch).filter(|first| first.0 < death.0);
+            if document.death.is_some() {
+                epoch = self.first_snapshot(&document)?;
                 let is_live = records::dirent(&layers, self.volume, document.dir, &document.name)?.is_some();
                 if epoch.is_none() || is_live {
                     continue;
@@ -148,8 +166,76 @@ impl Judge<'_> {
         Ok((found, next))
     }
 
+    fn first_snapshot(&self, document: &Document) -> Result<Option<Epoch>, Fail> {
+        let first = snapshot::above(self.view, self.volume, Epoch(document.born.0.saturating_sub(1)))?;
+        Ok(first.map(|first| first.epoch).filter(|first| document.death.is_none_or(|death| first.0 < death.0)))
+    }
+
+    /// A mark outlasts its inode's last name for a while, so even a current one may count only in a snapshot.
+    fn restored_copy(&self, mark: Document, original: Birth) -> Result<Option<UnreadProduct>, Fail> {
+        let live = mark.death.is_none().then_some(None);
+        for epoch in live.into_iter().chain(self.first_snapshot(&mark)?.map(Some)) {
+            let layers = seen(self.view, self.volume, epoch)?;
+            let inode = records::inode_if(&layers, self.volume, mark.file)?;
+            let Some(inode) = inode.filter(|inode| inode.nlink > 0) else { continue };
+
+            let path = path_of(self.view, self.volume, &Target { epoch, ino: mark.file, name: None })?;
+            let birth = Birth { ino: mark.file, time: inode.btime };
+            let mut product = self.describe_product(epoch, birth, mark.file, path)?;
+            product.inputs = format!(r#"{{"copy_of":"{original}","is_file":{}}}"#, inode.kind == Kind::File);
+
+            let space = records::head(self.view, self.volume)?.space;
+            let extents = Vec::new();
+            return Ok(Some(UnreadProduct { product, cursor: mark.key, space, len: 0, extents, is_sample: false }));
+        }
+        Ok(None)
+    }
+
+    fn describe_product(&self, epoch: Option<Epoch>, dir: Birth, file: Ino, path: String) -> Result<Product, Fail> {
+        let governing = self.governing(epoch, dir.ino)?.ok_or(Refusal::NoEntry)?;
+        let mut product = Product { dir, path, governing, ..Product::default() };
+        if !self.may_examine(epoch, file)? {
+            product.path = format!("/#{}", dir.ino);
+            product.problem = Some("you may not read it, and do not govern its volume".into());
+        }
+        Ok(product)
+    }
+
+    /// The oldest segment with records in the partition that endpoints write, unless the topic has a document.
+    fn segment_to_sample(&self, layers: &dyn View, topic: Ino) -> Result<Option<Ino>, Fail> {
+        if records::dirent(layers, self.volume, topic, &Name::parse(SERVED)?)?.is_some() {
+            return Ok(None);
+        }
+        let partition = records::dirent(layers, self.volume, topic, &Name::parse("0")?)?;
+        let Some(Dirent::Inode { ino: partition, .. }) = partition else { return Ok(None) };
+
+        let mut segments = Vec::new();
+        records::scan(layers, keys::dirents(self.volume, partition, None), |key, value| {
+            if key.ends_with(b".log\0")
+                && let Dirent::Inode { ino, kind: Kind::File } = records::born::<Dirent>(key, value)?
+            {
+                segments.push(ino);
+            }
+            Ok(if segments.len() < PAGE_DOCUMENTS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })?;
+
+        for segment in segments {
+            if records::inode(layers, self.volume, segment)?.size > 0 {
+                return Ok(Some(segment));
+            }
+        }
+        Ok(None)
+    }
+
     /// `None` for another file that has a document's name.
-    fn product(&self, epoch: Option<Epoch>, document: Document) -> Result<Option<UnreadProduct>, Fail> {
+    fn product(&self, epoch: Option<Epoch>, mut document: Document) -> Result<Option<UnreadProduct>, Fail> {
+        let layers = seen(self.view, self.volume, epoch)?;
+        let is_sample = document.name.as_bytes() == TOPIC;
+        if is_sample {
+            let Some(segment) = self.segment_to_sample(&layers, document.dir)? else { return Ok(None) };
+            document.file = segment;
+        }
+
         let place = self.place(epoch, document.dir)?;
         let path = path_of(self.view, self.volume, &place.target)?;
         let (parent, name) = path.rsplit_once('/').unwrap_or_default();
@@ -157,7 +243,7 @@ impl Judge<'_> {
         let is_product = if document.name.as_bytes() == MANIFEST {
             let ledger = place.chain.get(if is_staged { 2 } else { 1 });
             ledger.is_some_and(|(_, ledger)| ledger.flags().has(Flags::LEDGER))
-        } else if document.name.as_bytes() == SERVED {
+        } else if is_sample || document.name.as_bytes() == SERVED {
             true
         } else {
             let id = name.strip_prefix("m-").unwrap_or(name);
@@ -169,16 +255,10 @@ impl Judge<'_> {
         }
 
         let dir = Birth { ino: document.dir, time: place.inode().btime };
-        let governing = self.governing(epoch, dir.ino)?.ok_or(Refusal::NoEntry)?;
-        let mut product = Product { dir, path, governing, ..Product::default() };
-        if !self.may_examine(epoch, document.file)? {
-            product.path = format!("/#{}", dir.ino);
-            product.problem = Some("you may not read it, and do not govern its volume".into());
-        }
+        let product = self.describe_product(epoch, dir, document.file, path)?;
 
-        let layers = seen(self.view, self.volume, epoch)?;
         let file = records::inode(&layers, self.volume, document.file)?;
-        let len = file.size.min(MAX_READ_BYTES);
+        let len = file.size.min(if is_sample { SAMPLE_BYTES } else { MAX_READ_BYTES });
         // A publisher writes its manifest before any data.
         if len == 0 && is_staged {
             return Ok(None);
@@ -194,7 +274,7 @@ impl Judge<'_> {
         })?;
 
         let space = records::head(self.view, self.volume)?.space;
-        Ok(Some(UnreadProduct { product, cursor: document.key, space, len, extents }))
+        Ok(Some(UnreadProduct { product, cursor: document.key, space, len, extents, is_sample }))
     }
 
     /// A tenant's governor also searches the volumes that all tenants share.
@@ -212,7 +292,7 @@ impl Judge<'_> {
     }
 }
 
-/// The directory entry of a document.
+/// The directory entry of a document, or the mark of a restored copy, which is then both `dir` and `file`.
 struct Document {
     key: Bytes,
     dir: Ino,
@@ -221,22 +301,34 @@ struct Document {
     born: Epoch,
     /// `None` for a current entry.
     death: Option<Epoch>,
+    copy_of: Option<Birth>,
 }
 
 impl Document {
     fn parse(key: &[u8], value: &[u8], is_past: bool) -> Result<Option<Document>, codec::CodecError> {
         let past = if is_past { Some(keys::past_parts(key)?) } else { None };
-        let (dir, rest) = keys::ino_and_rest(past.as_ref().map_or(key, |(original, _)| &original[..]))?;
+        let current = past.as_ref().map_or(key, |(original, _)| &original[..]);
+        let (dir, rest) = keys::ino_and_rest(current)?;
         let name = keys::name_rest(rest)?;
-        if !DOCUMENTS.contains(&name) || codec::is_gone(value) {
+        let copy_of = if keys::is_xattr(current) { original_of(name) } else { None };
+        let is_wanted = copy_of.is_some() || keys::is_dirent(current) && DOCUMENTS.contains(&name);
+        if !is_wanted || codec::is_gone(value) {
             return Ok(None);
         }
 
-        let (born, Dirent::Inode { ino: file, kind: Kind::File }) = codec::decode_born::<Dirent>(value)? else {
+        let (born, file) = if copy_of.is_some() {
+            (codec::decode_born::<Bytes>(value)?.0, dir)
+        } else if let (born, Dirent::Inode { ino, kind: Kind::File }) = codec::decode_born::<Dirent>(value)? {
+            (born, ino)
+        } else {
             return Ok(None);
         };
         let name = Name::parse(name.to_vec()).map_err(|_| codec::CodecError::Invalid("name"))?;
         let death = past.map(|(_, death)| death);
-        Ok(Some(Document { key: Bytes::copy_from_slice(key), dir, name, file, born, death }))
+        Ok(Some(Document { key: Bytes::copy_from_slice(key), dir, name, file, born, death, copy_of }))
     }
+}
+
+fn original_of(xattr: &[u8]) -> Option<Birth> {
+    Birth::parse(&String::from_utf8_lossy(xattr.strip_prefix(COPY_XATTR_PREFIX.as_bytes())?))
 }
