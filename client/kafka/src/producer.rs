@@ -171,13 +171,23 @@ impl Producer {
                 Err(Error::Refused(Code::NotLeaderOrFollower | Code::RequestTimedOut, _)) => {}
                 // The gateway may still have had a deleted topic of this name.
                 Err(Error::Refused(Code::UnknownTopicOrPartition, _)) if self.is_current().await => {}
-                Err(Error::Refused(code @ Code::KafkaStorageError, _)) => {
-                    return Err(Error::new(code, "the topic's quota or the cluster's disks are full"));
-                }
+                Err(Error::Refused(Code::KafkaStorageError, _)) => return Err(Box::pin(self.storage_error()).await),
                 Err(error) if error.is_replaced() || matches!(error.refusal(), Some(Refusal::Locked { .. })) => {}
                 Err(error) => return Err(error),
             }
             tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// A partition whose segments are being deleted has the same code as a full one.
+    async fn storage_error(&self) -> Error {
+        let name = &self.topic.name;
+        match self.topics.open_latest(name).await {
+            Ok(now) if now.is_same_as(&self.topic) => {
+                Error::new(Code::KafkaStorageError, "the topic's quota or the cluster's disks are full")
+            }
+            Err(error) if error.code() != Code::UnknownTopicOrPartition => error,
+            _ => Error::new(Code::UnknownTopicOrPartition, format!("topic {name} has been deleted")),
         }
     }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use weft_kafka::batch::Batch;
 use weft_kafka::log::Reader;
 use weft_kafka::records::{self, Record};
-use weft_kafka::topic::{Topic, Topics};
+use weft_kafka::topic::{Config, Topic, Topics};
 use weft_kafka::{Producer, status};
 
 use super::Clusters;
@@ -66,4 +66,14 @@ pub(super) async fn assert_usable(clusters: &Clusters) {
 
     assert_eq!(values(&topics.open("events").await.unwrap(), 1).await, ["first", "second", "third"]);
     assert_eq!(positions(&topics).await, [(3, 3), (2, 1)]);
+
+    // A deletion renames the topic, and then removes its files.
+    topics.create("doomed", Config::new(1, None, None)).await.unwrap();
+    let mut producer = Producer::new(topics.clone(), "doomed", 0).await.unwrap();
+    producer.send(&["first".into()]).await.unwrap();
+    clusters.home.rename("/streams/doomed", "/streams/.@gone").await.unwrap();
+    clusters.home.remove_file(format!("/streams/.@gone/0/{:020}.log", 0)).await.unwrap();
+    assert_eq!(producer.send(&["second".into()]).await.unwrap_err().to_string(), "topic doomed has been deleted");
+    producer.close().await.unwrap();
+    clusters.home.remove_dir_all("/streams/.@gone").await.unwrap();
 }
