@@ -15,7 +15,7 @@ use weft_core::refusal::{Reason, Refusal};
 
 use super::Job;
 use crate::Result;
-use crate::releases::is_version;
+use crate::releases::{MANIFEST, is_version};
 
 pub(super) type Marks = BTreeSet<XattrName>;
 
@@ -53,12 +53,16 @@ impl Job<'_> {
     async fn is_product(&self, dir: &Attr, name: Option<&Name>) -> Result<bool> {
         if is_version(dir) {
             let governing = self.then.governing(&self.fs.cred, &[dir.ino]).await?.pop().flatten();
-            return Ok(governing.is_none_or(|governing| !governing.is_erased));
+            return Ok(governing.is_none_or(|governing| !governing.is_erased) && self.has_entry(dir, MANIFEST).await?);
         }
 
         let Some(name) = name else { return Ok(false) };
-        let document = Name::parse(document_in(name.as_bytes()))?;
-        match self.then.lookup(&self.fs.cred, dir.ino, document).await {
+        self.has_entry(dir, document_in(name.as_bytes())).await
+    }
+
+    async fn has_entry(&self, dir: &Attr, name: &'static str) -> Result<bool> {
+        let name = Name::parse(name)?;
+        match self.then.lookup(&self.fs.cred, dir.ino, name).await {
             Err(error) if error.refusal() == Some(&Refusal::NoEntry) || error.reason() == Reason::Erased => Ok(false),
             found => found.map(|_| true),
         }
