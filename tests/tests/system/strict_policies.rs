@@ -13,6 +13,7 @@ fn a_denied_governor_covers_what_exists_and_an_approver_lifts_it() {
     let admin = cluster.shell();
     let maria = user(&admin, "maria", "--role governance");
     let olga = user(&admin, "olga", "");
+    admin.fails("weft user add weft.cluster --uids '*' --out namesake", "is reserved");
     // The model's manifest is too long to be stored inline.
     admin.run(
         "weft volume create v; mkdir d; seq 60 | split -l 1 - d/; echo x >f; weft dataset publish f /v/loans

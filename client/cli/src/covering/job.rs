@@ -31,7 +31,7 @@ pub(super) struct Job {
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) enum Task {
     Search,
-    /// It skips orphans, or each ordinary run would ask the governors about them again.
+    /// It does not fail on orphans, so the status reports them only until a governor has seen them.
     DeferredSearch,
     /// Makes the cluster's status report the policy, after a deferred search has failed.
     Report,
@@ -46,6 +46,10 @@ pub(crate) fn run_if_asked() -> Option<ExitCode> {
     let job = args.next()?;
 
     output::log_to_stderr("warn");
+    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "1000") {
+        tracing::warn!(%error, "the OOM killer may choose the node instead of its search");
+    }
+
     if let Err(failure) = run(&job.to_string_lossy()) {
         tracing::warn!(cause = failure.what(), "the search for derived data failed");
         return Some(ExitCode::FAILURE);
@@ -63,7 +67,15 @@ fn run(job: &str) -> Result<(), Failure> {
 }
 
 impl Job {
-    pub(super) async fn run_in_child(&self, credential: &Credential) -> Result<(), Failure> {
+    pub(super) async fn run(&self, credential: &Credential) -> Result<(), Failure> {
+        match self.task {
+            // The search may have failed because no child can start.
+            Task::Report => Box::pin(self.connect_and_work(credential)).await,
+            Task::Search | Task::DeferredSearch => self.run_in_child(credential).await,
+        }
+    }
+
+    async fn run_in_child(&self, credential: &Credential) -> Result<(), Failure> {
         let doing = "start the search";
         let job = serde_json::to_string(self).map_err(io::Error::from).doing(doing)?;
         // This link works also after an upgrade has replaced the program's file.

@@ -71,6 +71,6 @@ async fn execute(groups: &Groups, job: &Job) -> Result<(), Failure> {
     let credential = service_account::credential(groups, &RealClock, TIMEOUT_S);
     let credential = credential.map_err(|refusal| Failure::new(format!("issue a credential: {refusal}")))?;
 
-    let ended = tokio::time::timeout(Duration::from_secs(TIMEOUT_S.into()), job.run_in_child(&credential)).await;
+    let ended = tokio::time::timeout(Duration::from_secs(TIMEOUT_S.into()), job.run(&credential)).await;
     ended.map_err(|_| Failure::new("the search timed out"))?
 }

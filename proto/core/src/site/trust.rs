@@ -15,6 +15,7 @@ use crate::access::capability::LIFETIME_S;
 use crate::access::principal::Principal;
 use crate::codec;
 pub use crate::deprecated::site_trust::*;
+use crate::governance::service_account;
 use crate::ids::{Incarnation, PrincipalId};
 use crate::keys;
 use crate::level::FeatureLevel;
@@ -414,6 +415,10 @@ fn add_user(
     until: i64,
 ) -> Result<TrustOutcome, Fail> {
     principal.check()?;
+    if principal.name == service_account::NAME && crate::machine::has_level(out, FeatureLevel::REFERENCES)? {
+        return Err(invalid(&format!("the name {} is reserved: choose another", principal.name)).into());
+    }
+
     let live: Vec<User> = users(out)?.into_iter().filter(|user| !user.revoked).collect();
     if live.iter().any(|user| user.principal.name == principal.name) {
         return Err(invalid(&format!(
