@@ -5,7 +5,7 @@ use prometheus_client::encoding::text;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use weft_core::access::principal::Principal;
-use weft_core::governance::uncovered;
+use weft_core::governance::doubts;
 use weft_core::ids::{GroupId, VolumeId};
 use weft_core::image::import::{self, Import, Supplier};
 use weft_core::machine;
@@ -49,9 +49,9 @@ pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &C
             findings.unfenced_promotions = waiting.iter().map(|promotion| promotion.promoted.0).collect();
         }
         if group.id() == GroupId::SYSTEM
-            && let Ok(policies) = group.read_local(uncovered::list)
+            && let Ok(policies) = group.read_local(doubts::reported_policies)
         {
-            findings.uncovered_policies = policies.into_iter().map(|(policy, _)| policy).collect();
+            findings.uncovered_policies = policies;
         }
         findings.spaces_with_lost_chunks.extend(group.losses().spaces().iter().map(|space| space.0));
         findings.relocations.extend(group.relocations().report(map, group.id()));

@@ -299,6 +299,7 @@ impl SiteCommand {
                     | Change::MarkUncovered { .. }
                     | Change::MarkCovered { .. }
                     | Change::DeferSearch { .. }
+                    | Change::NoteDoubts { .. }
                     | Change::NoteInherited { .. },
                 ..
             } => FeatureLevel::REFERENCES,

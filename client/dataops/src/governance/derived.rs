@@ -455,9 +455,11 @@ impl Graph<'_> {
             if let Some(Source::Uncertain(path)) = sources[at].iter().find(|each| matches!(each, Source::Uncertain(_)))
             {
                 uncertain.push(format!("{} ({path})", node.name()));
+                found.doubtful.insert(node.product.dir);
             }
             if node.lacks_record() {
                 unrecorded.push(node.name());
+                found.doubtful.insert(node.product.dir);
             }
 
             let cause = sources[at].iter().find_map(|source| match source {
@@ -473,6 +475,7 @@ impl Graph<'_> {
             let open = format!("{} stays open, since {cause}", node.name());
             if orphans == Orphans::Skip {
                 found.warnings.push(open);
+                found.doubtful.insert(node.product.dir);
             } else {
                 found.problems.push(format!("{open}: add `--orphans restrict` or `--orphans skip`"));
             }

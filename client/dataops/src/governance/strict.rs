@@ -1,6 +1,7 @@
 //! Making a policy strict, and applying it to the derived data that exists already.
 
 use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hasher};
 
 use futures::future::{BoxFuture, join_all};
 use serde::Serialize;
@@ -42,6 +43,9 @@ pub struct Coverage {
     pub problems: Vec<String>,
     /// The [orphans](Orphans) that were skipped, and the results whose source or local input is unknown, and the other sites that may have results.
     pub warnings: Vec<String>,
+    /// The results that stay open although their lineage is unknown.
+    #[serde(skip)]
+    pub(super) doubtful: BTreeSet<Birth>,
 }
 
 /// A release, run or logged model that is derived from governed data.
@@ -125,11 +129,7 @@ pub fn cover<'a>(fs: &'a Fs, name: &'a str, orphans: Orphans) -> BoxFuture<'a, R
         let due = uncovered.into_iter().find(|(policy, _)| policy == name);
 
         let done = restrict_derived(fs, name, orphans, None).await?;
-        if let Some((policy, events)) = due
-            && done.problems.is_empty()
-        {
-            fs.client().govern(Change::MarkCovered { policy, events }).await?;
-        }
+        record_search(fs, name, due.map(|(_, events)| events), &done).await?;
         Ok(done)
     })
 }
@@ -141,10 +141,28 @@ pub async fn cover_unattended(fs: &Fs, name: &str, events: u64, orphans: Orphans
     let tenant = known.rules.policy(name).ok_or_else(|| policies::missing(name))?.tenant;
 
     let done = restrict_derived(fs, name, orphans, (tenant.0 != 0).then_some(tenant)).await?;
-    if done.problems.is_empty() {
-        fs.client().govern(Change::MarkCovered { policy: name.into(), events }).await?;
-    }
+    record_search(fs, name, Some(events), &done).await?;
     Ok(done)
+}
+
+/// Tells the cluster of a search without problems. The doubts come first, so that the status has no gap.
+async fn record_search(fs: &Fs, name: &str, events: Option<u64>, done: &Coverage) -> Result<()> {
+    if !done.problems.is_empty() {
+        return Ok(());
+    }
+
+    // If another build hashes differently, the same results are only reported once more.
+    let mut hasher = DefaultHasher::new();
+    for dir in &done.doubtful {
+        hasher.write(dir.to_string().as_bytes());
+    }
+    let fingerprint = if done.doubtful.is_empty() { 0 } else { hasher.finish() };
+
+    Box::pin(fs.client().govern(Change::NoteDoubts { policy: name.into(), fingerprint })).await?;
+    if let Some(events) = events {
+        Box::pin(fs.client().govern(Change::MarkCovered { policy: name.into(), events })).await?;
+    }
+    Ok(())
 }
 
 fn restrict_derived<'a>(
@@ -173,6 +191,7 @@ fn restrict_derived<'a>(
             if found.covered.is_empty() {
                 done.problems.extend(found.problems);
                 done.warnings = found.warnings;
+                done.doubtful = found.doubtful;
                 return Ok(done);
             }
 

@@ -232,7 +232,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_deferred_event(7) site_standby(SiteId(7)) carried(volume) locator(space, chunk) site_tier(TierId(7))
         site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))
         site_directory_name() site_invitation(7) site_taken_policy("name") site_kept(SiteId(7), "name")
-        site_uncovered("name") site_deferred_searches("name")
+        site_uncovered("name") site_deferred_searches("name") site_doubts("name")
         site_removed() site_key_terms(7) site_account(tenant, "issuer", "subject") unneeded(space, chunk)
         fence(volume) site_promotion(volume) site_slot_swap(space, 7) snapshot_hold(volume, epoch, &[7])
         site_replaced(volume) site_saved_entry(volume, ino)

@@ -7,6 +7,7 @@ use crate::access::guard::{
 };
 use crate::governance::audit::{AuditArchive, Event, RingDates, RingIndex};
 use crate::governance::catalog::{CatalogEntry, ReplacedVolume};
+use crate::governance::doubts::Doubts;
 use crate::governance::erasures::Erasure;
 use crate::governance::hints::{Birth, ReleaseIdentity};
 use crate::governance::holds::{MirrorDependents, PinId, RemoteDependent};
@@ -50,6 +51,7 @@ code_struct!(AccessRequest {
 code_enum!(RequestState { 1 => Pending, 2 => Approved, 3 => Denied, 4 => Revoked, 5 => Expired });
 code_struct!(PolicyUpdate { read, write, approvers, audit_only });
 code_struct!(TenantUpdate { id, bytes, weight, max_bandwidth, max_ops });
+code_struct!(Doubts { found, reviewed, is_reported });
 code_enum!(Change {
     1 => SetPolicy { name, create, update },
     2 => DeletePolicy { name },
@@ -76,6 +78,7 @@ code_enum!(Change {
     142 => MarkCovered { policy, events },
     155 => NoteInherited { volume, policy },
     180 => DeferSearch { policy },
+    220 => NoteDoubts { policy, fingerprint },
     70 => SignIn { by, person },
     71 => Readmit { name },
     80 => HoldPin { space, pin, holder },

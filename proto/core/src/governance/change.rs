@@ -12,7 +12,7 @@ use super::protection::{self, Protection, ProtectionUpdate};
 use super::releases;
 use super::requests::{self, RequestState};
 use super::{Counters, Expr, Membership, Policy, Rules, Tenant, governs, rules};
-use super::{service_account, sign_in, strict, uncovered};
+use super::{doubts, service_account, sign_in, strict, uncovered};
 use crate::access::delegation;
 use crate::access::principal::{FEDERATED, Principal, check_name};
 use crate::ids::{PrincipalId, SpaceId, TenantId, VolumeId};
@@ -113,6 +113,8 @@ pub enum Change {
     NoteInherited { volume: VolumeId, policy: String },
     /// As `MarkUncovered`, if open results are unlikely: the search may wait, and the status does not report it.
     DeferSearch { policy: String },
+    /// Notes the [results](super::doubts) that a search has left open. Governors only; needs feature level 12.
+    NoteDoubts { policy: String, fingerprint: u64 },
 }
 
 impl Change {
@@ -214,6 +216,14 @@ pub(crate) fn apply_from(
             uncovered::clear(cx.out, policy, *events)?;
             if by == service_account::ID {
                 cx.record(tenant, "policy-covered", format!("policy {policy}"))?;
+            }
+        }
+        Change::NoteDoubts { policy, fingerprint } => {
+            cx.check_governs(cx.policy(policy)?.tenant)?;
+            if by == service_account::ID {
+                doubts::note_found(cx.out, policy, *fingerprint)?;
+            } else {
+                doubts::note_reviewed(cx.out, policy, *fingerprint)?;
             }
         }
         Change::SetUser { name, groups, roles } => cx.set_user(name, groups, roles)?,

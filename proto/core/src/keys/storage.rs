@@ -85,6 +85,11 @@ pub(crate) fn site_deferred_searches(policy: &str) -> Bytes {
     Key::of(SITE).u8(177).name(policy.as_bytes()).u8(1).done()
 }
 
+/// The results that the last searches have left open.
+pub(crate) fn site_doubts(policy: &str) -> Bytes {
+    Key::of(SITE).u8(177).name(policy.as_bytes()).u8(2).done()
+}
+
 /// The site from which a policy was taken.
 pub(crate) fn site_taken_policy(name: &str) -> Bytes {
     Key::of(SITE).u8(216).name(name.as_bytes()).done()

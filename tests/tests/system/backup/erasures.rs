@@ -86,6 +86,7 @@ fn erasures_and_inheritance_pass_through_a_mirror_to_its_subscriber() {
     there.run(
         "weft site enrol $TOKEN --as relay --policies --continuous --wait; weft user add ann --uids '*' --out ann
         weft --credential ann cat /sites/relay/v/knn/1/rows >rows
+        weft report publish rows /vague --input file:///gone/unknown
         weft report publish rows /report --input /sites/relay/v/knn@1",
     );
 
@@ -102,10 +103,15 @@ fn erasures_and_inheritance_pass_through_a_mirror_to_its_subscriber() {
     wait_for("the erasure", || fails(&between, read) && fails(&there, "weft cat /sites/relay/v/loans/1/rows"));
     between.fails(read, "erased");
 
+    let read_trail = "weft audit | grep policy-covered";
     let read_report = "weft --credential ann cat /report/1/rows";
-    wait_for("the edge's own search", || fails(&there, read_report) && !is_warned(&there));
+    wait_for("the edge's own search", || fails(&there, read_report) && !fails(&there, read_trail));
     there.fails(read_report, "denied");
-    assert!(there.run("weft audit | grep policy-covered").contains("weft.cluster"));
+    assert!(there.run(read_trail).contains("weft.cluster"));
+
+    assert!(is_warned(&there));
+    assert!(there.run("weft policy set risk --strict 2>&1").contains("/vague@1"));
+    wait_for("the end of the warning", || !is_warned(&there));
 
     between.run("weft mirror promote v");
     let former = hub.shell();
