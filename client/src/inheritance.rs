@@ -87,23 +87,35 @@ impl Volume {
 
     /// The directories of releases that the caller may read, if the volume is guarded. Needs feature level 12.
     pub async fn find_ledgers(&self, cred: &Cred) -> Result<Vec<Ino>> {
-        self.collect_inodes(cred, VolumeAsk::FindLedgers).await
-    }
-
-    /// Strictly governed inodes that the caller may read, and that one of up to 64 relative paths leads to from some
-    /// directory: at least one for each set of policies. The cost follows the number of the volume's directories.
-    /// Needs feature level 12.
-    pub async fn match_paths(&self, cred: &Cred, paths: Vec<String>) -> Result<Vec<Ino>> {
-        self.collect_inodes(cred, move |cursor| VolumeAsk::MatchPaths { paths: paths.clone(), cursor }).await
-    }
-
-    async fn collect_inodes(&self, cred: &Cred, page_at: impl Fn(Bytes) -> VolumeAsk) -> Result<Vec<Ino>> {
         let mut all = Vec::new();
         let mut cursor = Bytes::new();
         loop {
-            let ask = page_at(cursor);
+            let ask = VolumeAsk::FindLedgers(cursor);
             let GovernAnswer::Inodes { list, next } = self.ask(cred, ask).await? else { return Err(unexpected()) };
             all.extend(list);
+            if next.is_empty() {
+                return Ok(all);
+            }
+            cursor = next;
+        }
+    }
+
+    /// The readable inodes that one of up to 64 paths leads to, each with that path's position. A relative path may
+    /// begin in any directory. They stand for all strictly governed matches, and include the directories that hold
+    /// ledgers. Under a strict policy, the cost follows the number of the volume's directories. Needs feature level 12.
+    pub async fn match_paths(&self, cred: &Cred, paths: Vec<String>) -> Result<Vec<(usize, Ino)>> {
+        let mut all = Vec::new();
+        let mut cursor = Bytes::new();
+        loop {
+            let ask = VolumeAsk::MatchPaths { paths: paths.clone(), cursor };
+            let GovernAnswer::Matches { list, next } = self.ask(cred, ask).await? else { return Err(unexpected()) };
+            for (nth, ino) in list {
+                if nth >= paths.len() as u64 {
+                    return Err(unexpected());
+                }
+                all.push((nth as usize, ino));
+            }
+
             if next.is_empty() {
                 return Ok(all);
             }

@@ -1,7 +1,9 @@
 //! From a path on a mount to the same file's path in the cluster.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -76,31 +78,33 @@ pub(crate) async fn inodes(fs: &Fs, files: Vec<PathBuf>) -> Result<Vec<(Volume, 
 /// The Weft mount points of this machine. It blocks.
 pub(crate) fn points() -> Result<Vec<PathBuf>> {
     match std::fs::read(MOUNT_TABLE) {
-        Ok(table) => Ok(parse_points(&String::from_utf8_lossy(&table))),
+        Ok(table) => Ok(parse_points(&table)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         Err(source) => Err(Error::Local { path: MOUNT_TABLE.into(), source }),
     }
 }
 
 /// Each line is `SOURCE POINT TYPE ...`, with octal escapes.
-fn parse_points(table: &str) -> Vec<PathBuf> {
+fn parse_points(table: &[u8]) -> Vec<PathBuf> {
+    // Latin-1 preserves the bytes of a name that is not UTF-8.
+    let table: String = table.iter().copied().map(char::from).collect();
+
     let mut found = Vec::new();
     for line in table.lines() {
         let fields: Vec<&str> = line.split(' ').collect();
         let [_, point, "fuse.weft", ..] = fields[..] else { continue };
         let point = point.replace(r"\040", " ").replace(r"\011", "\t").replace(r"\012", "\n").replace(r"\134", "\\");
-        found.push(PathBuf::from(point));
+        found.push(PathBuf::from(OsString::from_vec(point.chars().map(|byte| byte as u8).collect())));
     }
     found
 }
 
-/// The relative paths of a local input and of the readable directories below it, and whether those are all.
-pub(crate) async fn directories(top: &Path) -> Result<(Vec<String>, bool)> {
+/// A local input, and the readable directories below it.
+pub(crate) async fn directories(top: &Path) -> Result<Vec<PathBuf>> {
     let top = top.to_path_buf();
     blocking(move || {
-        let mut found = vec![String::new()];
+        let mut found = vec![top.clone()];
         let mut left = vec![top.clone()];
-        let mut is_complete = true;
         while let Some(dir) = left.pop() {
             let skipped = [ErrorKind::PermissionDenied, ErrorKind::NotFound, ErrorKind::NotADirectory];
             match subdirectories(&dir) {
@@ -109,13 +113,11 @@ pub(crate) async fn directories(top: &Path) -> Result<(Vec<String>, bool)> {
                 Ok(below) => left.extend(below),
             }
 
-            match dir.strip_prefix(&top).unwrap_or(&dir).to_str() {
-                Some("") => {}
-                Some(path) => found.push(path.to_string()),
-                None => is_complete = false,
+            if dir != top {
+                found.push(dir);
             }
         }
-        Ok((found, is_complete))
+        Ok(found)
     })
     .await
 }
@@ -220,7 +222,7 @@ mod tests {
 
     #[test]
     fn only_weft_mounts_count() {
-        let table = "w /a/b\\040c fuse.weft rw\nt /a/d tmpfs rw\n";
-        assert_eq!(parse_points(table), [PathBuf::from("/a/b c")]);
+        let table = b"w /a/b\\040\xff fuse.weft rw\nt /a/d tmpfs rw\n";
+        assert_eq!(parse_points(table), [PathBuf::from(OsString::from_vec(b"/a/b \xff".to_vec()))]);
     }
 }

@@ -109,7 +109,7 @@ impl Request<'_> {
             VolumeAsk::MatchPaths { paths, cursor } => {
                 let find = |judge: &mut Judge<'_>| judge.match_paths(&paths, &cursor);
                 let (list, next) = group.read(|view| self.judging(view, cred, find)).await??;
-                Ok(GovernAnswer::Inodes { list, next })
+                Ok(GovernAnswer::Matches { list, next })
             }
             VolumeAsk::FindHeir { policy, after } => {
                 let find = |judge: &mut Judge<'_>| judge.find_heir(&policy, after);

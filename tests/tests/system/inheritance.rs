@@ -37,7 +37,7 @@ fn versions_inherit_by_any_spelling_and_their_path_still_works_for_a_denied_user
         is_denied(&format!("/n/{version}/f"));
     }
     ada.fails(&format!("weft model publish rows /n --input runs:/{:032}", 1), "name its directory");
-    let said = ada.run("weft model publish rows /n --input s3://other/1/f --input file:///gone/f 2>&1");
+    let said = ada.run("weft model publish rows /n --input s3://other/1/f --input file:///gone/g 2>&1");
     assert!(said.contains("passes on no policy"), "{said}");
     intern.run("weft cat /n/5/f >/dev/null; weft model publish rows /n --input s3://loans/1/f");
 
@@ -105,4 +105,28 @@ fn links_are_recorded_without_a_policy_and_all_are_followed_under_a_strict_one()
 
     admin.run("weft model publish f /many --input /v/t/many");
     intern.fails("weft cat /many/2/f", "ermission denied");
+}
+
+#[test]
+fn an_input_may_begin_inside_a_result_or_in_an_unattached_volume() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let intern = user(&admin, "intern");
+    let id = format!("{:032}", 1);
+    admin.run(&format!(
+        "weft volume create v; echo 1 >f; weft dataset publish f /loans
+        weft policy create risk --read r:admin --write r:admin --strict; weft policy attach risk /loans
+        mkdir -p d/train d/{id}; cp f d/train/a.csv; cp f d/{id}/b.csv
+        weft model publish d /v/inner --input /loans@1 --alias old; weft model publish f /v/inner
+        weft snapshot create v@s; weft volume clone v@s c --no-junction; weft model alias /v/inner old 2
+        weft model publish f /open --input s3://inner/2/f --input models:/inner@latest"
+    ));
+    intern.run("weft cat /open/1/f");
+
+    let by_id = format!("s3://lake/elsewhere/{id}/b.csv");
+    let uris = ["s3://train/a.csv", "file:///gone/a.csv", "models:/inner@old", by_id.as_str()];
+    for (version, uri) in (1..).zip(uris) {
+        admin.run(&format!("weft model publish f /m --input {uri}"));
+        intern.fails(&format!("weft cat /m/{version}/f"), "ermission denied");
+    }
 }

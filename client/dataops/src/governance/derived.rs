@@ -70,7 +70,7 @@ enum Source {
     Missing(String),
     /// A version that may have been read. If the policy reaches it, the product is an orphan.
     Possible(usize),
-    /// A local path that matches nothing, or a location with a governed namesake.
+    /// A local path or URL that matches nothing, or a location with a governed namesake.
     Uncertain(String),
     /// With the cause.
     Unknown(String),
@@ -250,6 +250,9 @@ impl Graph<'_> {
 
         let unknown = |error: Error| vec![Source::Unknown(error.to_string())];
         for location in &locations {
+            for id in location.split('/') {
+                found.extend(self.get(Key::Id(id.into())).into_iter().map(Source::Node));
+            }
             found.extend(Box::pin(self.of_location(location)).await.unwrap_or_else(unknown));
         }
         if !self.governs(&node.path, &node.product.governing) {

@@ -3,6 +3,7 @@
 //! A cluster without TLS has no policies, and is not asked.
 
 mod links;
+mod pathless;
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;

@@ -1,19 +1,18 @@
 //! An inverted index from names to directories, over the places where a user may have read strictly governed data.
 //!
 //! It has the attachments, the catalog's paths, the ledgers of guarded volumes, and a bounded breadth-first listing below
-//! the attachments. Beyond that bound, the servers search.
+//! the attachments. The servers search everything else.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::path::Path;
 
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use weft_client::fs::Fs;
-use weft_client::{Kind, Volume};
+use weft_client::{Ino, Kind, Volume, VolumeId};
 
 use super::{governance, now_s, policies};
 use crate::catalog::Catalog;
-use crate::error::{At, Error, Result, visible};
+use crate::error::{At, Result, visible};
 use crate::locate::{DirId, Location, locate_all};
 use crate::path::{components, split};
 
@@ -25,10 +24,12 @@ const MAX_ENTRIES: usize = 1024;
 pub(crate) struct NameIndex {
     /// The strict policies that admit the user. Without any, the index is empty.
     pub(crate) policies: Vec<String>,
-    /// The volumes with governed directories that were not listed.
-    pub(crate) large_volumes: Vec<Volume>,
-    /// The user may read a ledger, but not learn its path.
-    pub(crate) has_hidden: bool,
+    /// All live ones.
+    pub(crate) volumes: Vec<Volume>,
+    /// Those with a ledger that the user may read, but knows no path to.
+    pub(crate) with_pathless_ledgers: BTreeSet<VolumeId>,
+    /// Those of them that are attached below a directory that the user may not list.
+    pub(crate) hidden_volumes: BTreeSet<VolumeId>,
     parents: BTreeMap<String, BTreeSet<String>>,
     /// Directories that may have any name.
     unlisted: BTreeSet<String>,
@@ -53,42 +54,42 @@ impl NameIndex {
                     tops.extend(policy.paths);
                 }
             }
-            for top in index.add_trees(fs, tops).await? {
-                if let Some(found) = visible(fs.locate(&top).await.map_err(Error::from))?
-                    && !index.large_volumes.iter().any(|known| known.is_same(&found.volume))
-                {
-                    index.large_volumes.push(found.volume);
-                }
-            }
+            index.add_trees(fs, tops).await?;
             Ok(index)
         })
     }
 
     /// Adds every path that may have a restricted version.
     async fn add_ledgers(&mut self, fs: &Fs) -> Result<()> {
-        let mut ledgers = BTreeSet::new();
+        let mut dirs = BTreeSet::new();
         for info in fs.client().volumes().await? {
             if info.is_live() {
                 let volume = fs.client().volume_by_id(info.id).await?;
                 let found = visible(volume.find_ledgers(fs.cred()).await.at(&info.name))?;
-                ledgers.extend(found.into_iter().flatten().map(|ino| DirId::new(info.id, ino)));
+                for ino in found.into_iter().flatten() {
+                    dirs.extend([DirId::new(info.id, ino), DirId::new(info.id, Ino::ROOT)]);
+                }
+                self.volumes.push(volume);
             }
         }
 
-        for location in locate_all(fs, &ledgers).await?.into_values() {
-            match location {
-                Location::At(path) => self.insert(&path),
-                Location::Hidden | Location::Unknown(_) => self.has_hidden = true,
-                Location::Unattached | Location::Absent => {}
+        for (dir, location) in locate_all(fs, &dirs).await? {
+            if dir.ino == Ino::ROOT && matches!(location, Location::Hidden | Location::Unknown(_)) {
+                self.hidden_volumes.insert(dir.volume);
+            }
+            if let Location::At(path) = &location {
+                self.insert(path);
+            } else if location != Location::Absent {
+                self.with_pathless_ledgers.insert(dir.volume);
             }
         }
         Ok(())
     }
 
-    /// Adds attachments, and the directories below them. Returns those that were not listed completely.
-    pub(super) async fn add_trees(&mut self, fs: &Fs, mut tops: Vec<String>) -> Result<Vec<String>> {
+    /// Adds attachments, and the directories below them.
+    pub(super) async fn add_trees(&mut self, fs: &Fs, mut tops: Vec<String>) -> Result<()> {
         tops.retain(|path| path.starts_with('/'));
-        let mut left = VecDeque::from(tops.clone());
+        let mut left = VecDeque::from(tops);
         left.iter().for_each(|path| self.insert(path));
 
         for _ in 0..MAX_DIRECTORIES {
@@ -97,9 +98,7 @@ impl NameIndex {
                 self.unlisted.insert(dir);
             }
         }
-
-        tops.retain(|top| left.iter().chain(&self.unlisted).any(|dir| Path::new(dir).starts_with(top)));
-        Ok(tops)
+        Ok(())
     }
 
     /// The directories in which a relative path may begin. The root is empty.

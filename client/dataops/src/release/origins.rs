@@ -1,6 +1,8 @@
 //! Finds the inodes whose strict policies a new version inherits: those of its inputs, and of its source.
 
+use std::ffi::OsString;
 use std::io::ErrorKind;
+use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -84,12 +86,9 @@ impl Releases {
             Some(None) => tracking.add_resolved(origins, uri).await.map(drop),
             // It is on a mount, but has no path in this cluster.
             None => {
-                let (dirs, is_complete) = mount::directories(&local).await?;
-                if !is_complete {
-                    origins.add_doubt(format!("only a part of {uri} was searched for strict policies"));
-                    origins.add_unsearched(&self.fs, uri).await?;
-                }
-                Box::pin(self.add_source(origins, &Source::Local(local), &dirs)).await?;
+                let dirs = mount::directories(&local).await?;
+                let inodes = Box::pin(mount::inodes(&self.fs, dirs)).await?;
+                origins.add_inodes(&self.fs, inodes, &local.to_string_lossy(), "").await?;
                 tracking.add_location(origins, uri).await
             }
         }
@@ -128,6 +127,6 @@ impl Releases {
 /// The file that a `file:` URI names, if this machine has it.
 fn local_file(uri: &str) -> Option<PathBuf> {
     let local = uri.strip_prefix("file:")?;
-    let local = PathBuf::from(urlencoding::decode(local).unwrap_or(local.into()).into_owned());
+    let local = PathBuf::from(OsString::from_vec(urlencoding::decode_binary(local.as_bytes()).into_owned()));
     local.exists().then_some(local)
 }

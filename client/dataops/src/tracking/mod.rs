@@ -6,6 +6,7 @@
 mod artifacts;
 mod claim;
 mod datasets;
+mod deep_matches;
 mod experiment;
 pub mod filter;
 pub(crate) mod inheritance;
@@ -39,7 +40,7 @@ pub use self::registry::{RegisteredModel, Stage, Version};
 pub use self::run::{Batch, NAME_TAG, NOTE_TAG, PARENT_TAG, Run, Status};
 pub use self::search::{DatasetFilter, Order, Page, Search, View};
 pub(crate) use self::sources::{experiment_of, source_path};
-pub(crate) use self::suffixes::{local_path, suffixes};
+pub(crate) use self::suffixes::{is_url, local_path, suffixes};
 use crate::RevisionCache;
 use crate::error::Result;
 use crate::path;

@@ -8,11 +8,10 @@ use std::sync::Arc;
 use weft_client::Flags;
 
 use super::locations::{Reached, paths_of, url_path};
-use super::{ModelId, Roots, RunId, Tracking};
-use crate::error::{At, Error, Result, visible};
+use super::{ModelId, Roots, RunId, Tracking, deep_matches};
+use crate::error::{Error, Result, visible};
 use crate::governance::inputs::Origins;
 use crate::governance::name_index::NameIndex;
-use crate::locate::{DirId, Location, locate};
 use crate::path::{components, join};
 
 /// The ids of other MLflow servers are random, and so hardly ever begin with the number of an experiment below this.
@@ -94,16 +93,12 @@ impl Tracking {
         }
 
         if !is_exact && !origins.passes_on_all(&index.policies) {
-            let mut wanted = suffixes.clone();
-            wanted.retain(|suffix| !is_local || components(suffix).count() >= best);
-            let is_found = Box::pin(self.add_deep_matches(origins, &index, &wanted, longest)).await? || best > 0;
+            let deep = deep_matches::add(&self.fs, origins, &index, location, longest, best);
+            let is_found = Box::pin(deep).await? || best > 0;
 
-            // A URL has its whole name, so without a match it is outside the cluster. Runs are not in the index.
-            let is_url = matches!(location.split_once(':'), Some(("s3" | "s3a" | "s3n" | "http" | "https", _)));
-            if !is_found && (!is_url || components(longest).any(is_id)) {
+            // A URL has its whole name, so without a match it is outside the cluster, or ends at a hidden junction.
+            if !is_found && (!is_url(location) || !index.hidden_volumes.is_empty()) {
                 doubt = Some("was not found in the cluster, and passes on no policy".to_string());
-            } else if doubt.is_none() && index.has_hidden {
-                doubt = Some("may be a release below a directory that you may not list".to_string());
             }
         }
         if let Some(doubt) = doubt {
@@ -111,28 +106,6 @@ impl Tracking {
                 .add_doubt(format!("the input {longest} {doubt}: if it is there, name it by its path in the cluster"));
         }
         Ok(())
-    }
-
-    /// Lets the servers search the directories that the index lacks. Returns whether anything matches.
-    async fn add_deep_matches(
-        &self,
-        origins: &mut Origins,
-        index: &NameIndex,
-        suffixes: &[String],
-        input: &str,
-    ) -> Result<bool> {
-        let fs = &self.fs;
-        let mut is_found = false;
-        for volume in &index.large_volumes {
-            for ino in volume.match_paths(fs.cred(), suffixes.to_vec()).await.at(input)? {
-                is_found = true;
-                match locate(fs, DirId::new(volume.id(), ino)).await? {
-                    Location::At(path) => origins.add_tree(fs, &path, &path).await?,
-                    _ => origins.add_inodes(fs, vec![(volume.clone(), ino)], input, "").await?,
-                }
-            }
-        }
-        Ok(is_found)
     }
 
     /// The runs and logged models whose ids are in a location. Refuses the URI of one under other roots.
@@ -163,7 +136,7 @@ impl Tracking {
     async fn match_suffix(&self, index: &NameIndex, suffix: &str) -> Result<Vec<String>> {
         let mut found = Vec::new();
         for base in index.bases(suffix) {
-            // In a release, one name such as `1` or `train.csv` is too common to count.
+            // In a release, one name such as `1` or `train.csv` is too common for a warning. The servers match it.
             if !suffix.contains('/') {
                 let dir = visible(self.fs.metadata(join(&base, "")).await.map_err(Error::from))?;
                 if dir.is_some_and(|dir| dir.flags().has(Flags::LEDGER) || dir.flags().has(Flags::SEALED)) {
@@ -178,7 +151,12 @@ impl Tracking {
     }
 }
 
-fn is_id(part: &str) -> bool {
+/// Whether a location is an S3 or HTTP URL.
+pub(crate) fn is_url(location: &str) -> bool {
+    matches!(location.split_once(':'), Some(("s3" | "s3a" | "s3n" | "http" | "https", _)))
+}
+
+pub(super) fn is_id(part: &str) -> bool {
     part.parse::<RunId>().is_ok() || part.parse::<ModelId>().is_ok()
 }
 

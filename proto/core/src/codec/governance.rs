@@ -212,6 +212,7 @@ code_enum!(GovernAnswer {
     162 => Products { list, next },
     164 => Heir { path, next },
     185 => Inodes { list, next },
+    221 => Matches { list, next },
     112 => VersionOfFile(version),
     110 => MovedAliases(all),
     100 => AuditArchive(archive),

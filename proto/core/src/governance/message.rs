@@ -194,7 +194,7 @@ pub enum VolumeAsk {
     Namesakes,
     /// `Inodes`; see [`crate::access::guard::Judge::find_ledgers`]. Needs feature level 12.
     FindLedgers(Bytes),
-    /// `Inodes`; see [`crate::access::guard::Judge::match_paths`]. Needs feature level 12.
+    /// `Matches`; see [`crate::access::guard::Judge::match_paths`]. Needs feature level 12.
     MatchPaths { paths: Vec<String>, cursor: Bytes },
     /// `Done`. Audits the caller's reads, each as a directory and an inode in it. Nodes before feature level 12 lack it.
     ReportReads { epoch: Option<Epoch>, reads: Vec<(Ino, Ino)> },
@@ -289,6 +289,8 @@ pub enum GovernAnswer {
     Heir { path: Option<String>, next: u64 },
     /// A page, and the cursor of the next one, which is empty at the end.
     Inodes { list: Vec<Ino>, next: Bytes },
+    /// As `Inodes`, each with the position of the path that leads to it.
+    Matches { list: Vec<(u64, Ino)>, next: Bytes },
     /// Its settings and its state.
     AuditArchive(AuditArchive),
     /// The sites that may have a read-only copy of the cluster, and the number of its own deferred audit events.

@@ -6,7 +6,7 @@ use super::{Graph, Key, Node, Source, is_within, ledger_of};
 use crate::error::{Error, Result};
 use crate::governance::name_index::NameIndex;
 use crate::path::{components, join};
-use crate::tracking::{Candidate, Roots, local_path, possible_paths, suffixes};
+use crate::tracking::{Candidate, Roots, is_url, local_path, possible_paths, suffixes};
 
 const GLOB: [char; 4] = ['*', '?', '[', '{'];
 
@@ -67,8 +67,9 @@ impl Graph<'_> {
             found.extend(matches);
         }
 
-        if is_local && best == 0 {
-            found.push(Source::Uncertain(location.into()));
+        // The mount or gateway may have been rooted inside a result. A URL's query may be a secret.
+        if best == 0 && (is_local || is_url(location)) {
+            found.push(Source::Uncertain(location.split_once('?').map_or(location, |(name, _)| name).into()));
         }
         Ok(found)
     }

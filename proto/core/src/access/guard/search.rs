@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+use super::ledger::descend;
 use super::{Judge, seen, split};
 use crate::ids::{Ino, VolumeId};
 use crate::keys::{self, KeyRange};
@@ -14,6 +15,7 @@ use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
 use crate::namespace::inode::{Dirent, Kind};
 use crate::namespace::labels::Guard;
+use crate::namespace::restrictions::RestrictionSummary;
 use crate::namespace::{clone, names, records};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
@@ -23,12 +25,27 @@ const MAX_PATHS: u64 = 64;
 
 /// Some inodes, and the cursor of the next page. The first cursor is empty, and so is the one after the last page.
 type Page = (Vec<Ino>, Bytes);
+/// As [`Page`], each with the position of the path that leads to it.
+type Matches = (Vec<(u64, Ino)>, Bytes);
 
 /// An indexed entry of a directory, which may be outdated.
 struct Entry {
     parent: Ino,
     name: Name,
     ino: Ino,
+}
+
+impl Entry {
+    /// The directory in which a path may begin. A single name or an alias is not indexed, and is looked up in each.
+    fn base_of(&self, path: &str) -> Option<Ino> {
+        match path.split_once('/') {
+            Some((first, _)) if !first.starts_with('@') => {
+                let rest = first.as_bytes().strip_prefix(self.name.as_bytes())?;
+                (rest.is_empty() || rest.starts_with(b"@")).then_some(self.parent)
+            }
+            _ => Some(self.ino),
+        }
+    }
 }
 
 impl Judge<'_> {
@@ -40,12 +57,12 @@ impl Judge<'_> {
         split(self.search_ledgers(cursor))
     }
 
-    /// A page of the readable inodes under a strict policy that a relative path leads to from any directory. It has one
-    /// inode for each set of policies, and no ledger.
+    /// A page of the readable inodes that a relative path leads to from any directory, or an absolute one from the root.
+    /// For each path, it has one inode for each set of policies with a strict one, and each directory that holds ledgers.
     ///
     /// # Errors
     /// As [`Judge::find_ledgers`].
-    pub fn match_paths(&self, paths: &[String], cursor: &Bytes) -> Result<Result<Page, Refusal>, ViewError> {
+    pub fn match_paths(&self, paths: &[String], cursor: &Bytes) -> Result<Result<Matches, Refusal>, ViewError> {
         split(self.search_paths(paths, cursor))
     }
 
@@ -65,56 +82,79 @@ impl Judge<'_> {
         Ok((found, next))
     }
 
-    fn search_paths(&self, paths: &[String], cursor: &Bytes) -> Result<Page, Fail> {
+    fn search_paths(&self, paths: &[String], cursor: &Bytes) -> Result<Matches, Fail> {
         Refusal::check_size("the list of paths", paths.len() as u64, MAX_PATHS)?;
+        if !self.may_pass_on()? {
+            return Ok((Vec::new(), Bytes::new()));
+        }
+
         let layers = seen(self.view, self.volume, None)?;
         let (entries, next) = self.indexed_entries(keys::all_directory_names, cursor)?;
 
-        let mut matches = BTreeSet::new();
-        for entry in &entries {
-            for path in paths {
-                matches.extend(self.match_entry(&layers, entry, path)?);
-            }
-        }
-
         let mut found = Vec::new();
-        let mut policy_sets = BTreeSet::new();
-        for ino in matches {
-            if let Some(inspection) = self.inspect(ino)?
-                && inspection.readable
-                && inspection.policies.iter().any(|policy| self.is_strict(policy))
-                && !self.has_flag(&layers, ino, Flags::LEDGER)?
-                && policy_sets.insert(inspection.policies)
-            {
-                found.push(ino);
+        for (nth, path) in paths.iter().enumerate() {
+            let mut bases: BTreeSet<Ino> = entries.iter().filter_map(|entry| entry.base_of(path)).collect();
+            if cursor.is_empty() {
+                bases.insert(Ino::ROOT);
+            }
+
+            let mut policy_sets = BTreeSet::new();
+            for base in bases {
+                let Some(ino) = self.follow_input(&layers, base, path)? else { continue };
+                let Some(inspection) = self.inspect(ino)?.filter(|each| each.readable) else { continue };
+                let is_strict = inspection.policies.iter().any(|policy| self.is_strict(policy));
+                let holds_ledger = records::inode(&layers, self.volume, ino)?.flags().holds_ledger();
+                if holds_ledger || (is_strict && policy_sets.insert(inspection.policies)) {
+                    found.push((nth as u64, ino));
+                }
             }
         }
         Ok((found, next))
     }
 
-    /// A path begins with the entry's name. A single name may be a file's, and so is looked up inside the entry.
-    fn match_entry(&self, layers: &dyn View, entry: &Entry, path: &str) -> Result<Option<Ino>, Fail> {
-        let base = match path.split_once('/') {
-            Some((first, _)) if first.as_bytes() == entry.name.as_bytes() => entry.parent,
-            Some(_) => return Ok(None),
-            None => entry.ino,
-        };
+    /// Whether a strict policy is attached or inherited anywhere in the volume.
+    fn may_pass_on(&self) -> Result<bool, Fail> {
+        let space = records::head(self.view, self.volume)?.space;
+        let mut policies = self.all_policies()?;
+        policies.extend(RestrictionSummary::of(self.view, space)?.policies);
+        Ok(policies.iter().any(|policy| self.is_strict(policy)))
+    }
 
+    /// Follows a path in which `LEDGER@REF`, `@REF` and a final `LEDGER` stand for a version.
+    fn follow_input(&self, layers: &dyn View, base: Ino, path: &str) -> Result<Option<Ino>, Fail> {
         let mut reached = base;
         for part in path.split('/').filter(|part| !part.is_empty()) {
+            if let Some(version) = self.referenced_version(layers, reached, part)? {
+                reached = version;
+                continue;
+            }
+
             let Ok(name) = Name::parse(part.as_bytes().to_vec()) else { return Ok(None) };
             match records::dirent(layers, self.volume, reached, &name)? {
                 Some(Dirent::Inode { ino, kind }) if kind != Kind::Symlink => reached = ino,
                 None if reached == base || !part.contains(['*', '?', '[', '{']) => return Ok(None),
                 // A pattern, link or junction counts as its directory.
-                _ => break,
+                _ => return Ok(Some(reached)),
             }
         }
+        Ok(Some(self.referenced_version(layers, reached, "@latest")?.unwrap_or(reached)))
+    }
 
-        // In a release, one name such as `1` or `train.csv` is too common to count.
-        let is_common = !path.contains('/')
-            && (self.has_flag(layers, base, Flags::LEDGER)? || self.has_flag(layers, base, Flags::SEALED)?);
-        Ok((!is_common).then_some(reached))
+    fn referenced_version(&self, layers: &dyn View, dir: Ino, part: &str) -> Result<Option<Ino>, ViewError> {
+        let Some((name, at)) = part.split_once('@') else { return Ok(None) };
+        let ledger = if name.is_empty() { Some(dir) } else { descend(layers, self.volume, dir, &[name])? };
+        let Some(ledger) = ledger else { return Ok(None) };
+        if !self.has_flag(layers, ledger, Flags::LEDGER)? {
+            return Ok(None);
+        }
+
+        let version = match descend(layers, self.volume, ledger, &[&part[name.len()..]])? {
+            Some(alias) => {
+                String::from_utf8_lossy(&records::named_inode(layers, self.volume, alias)?.target).into_owned()
+            }
+            None => at.to_string(),
+        };
+        descend(layers, self.volume, ledger, &[version.as_str()])
     }
 
     fn has_flag(&self, layers: &dyn View, dir: Ino, flag: Flags) -> Result<bool, ViewError> {

@@ -1,0 +1,124 @@
+//! Lets the servers match an input against the directories that the client's index lacks: those inside releases and
+//! runs, deep below an attachment, or without a path for the user.
+
+use std::cmp::Reverse;
+
+use weft_client::fs::Fs;
+use weft_client::{Ino, Volume};
+
+use super::suffixes::{is_id, is_url, local_path, suffixes};
+use crate::error::{At, Result, visible};
+use crate::governance::inputs::Origins;
+use crate::governance::name_index::NameIndex;
+use crate::locate::{DirId, Location, locate};
+use crate::path::components;
+
+/// In one request.
+const MAX_PATHS: usize = 64;
+
+struct Pattern {
+    path: String,
+    /// How many components of the location it stands for.
+    length: usize,
+}
+
+struct DeepMatch {
+    volume: Volume,
+    ino: Ino,
+    length: usize,
+}
+
+/// Adds the matches of a location that people know as `input`, and returns whether there are any. Of a local path,
+/// only the longest count, and `best` components have matched already.
+pub(super) async fn add(
+    fs: &Fs,
+    origins: &mut Origins,
+    index: &NameIndex,
+    location: &str,
+    input: &str,
+    mut best: usize,
+) -> Result<bool> {
+    let mut is_found = false;
+    for DeepMatch { volume, ino, length } in find(fs, index, location, best).await? {
+        if local_path(location).is_some() && length < best {
+            break;
+        }
+
+        let Some(attr) = visible(volume.getattr(fs.cred(), ino).await.at(input))? else { continue };
+        let holds_ledger = attr.flags().holds_ledger();
+        let before = origins.policies.clone();
+        match locate(fs, DirId::new(volume.id(), ino)).await? {
+            // The client's index has it.
+            Location::At(_) if holds_ledger => continue,
+            Location::At(path) => origins.add_tree(fs, &path, &path).await?,
+            _ if holds_ledger => Box::pin(origins.add_versions_below(fs, &volume, ino, input)).await?,
+            _ => origins.add_inodes(fs, vec![(volume.clone(), ino)], input, "").await?,
+        }
+
+        for each in origins.policies.inherited() {
+            if length == 1 && !before.passes_on(&each.policy) {
+                origins.add_doubt(format!(
+                    "the input {input} passes on policy {}, since governed data in volume {} has the same name",
+                    each.policy,
+                    volume.info().name
+                ));
+            }
+        }
+
+        is_found = true;
+        if !holds_ledger {
+            best = best.max(length);
+        }
+    }
+    Ok(is_found)
+}
+
+/// Longest first.
+async fn find(fs: &Fs, index: &NameIndex, location: &str, best: usize) -> Result<Vec<DeepMatch>> {
+    // The URIs of MLflow and the Hub begin above a ledger.
+    let may_begin_anywhere = local_path(location).is_some() || is_url(location);
+
+    let mut found = Vec::new();
+    for volume in &index.volumes {
+        if !may_begin_anywhere && !index.with_pathless_ledgers.contains(&volume.id()) {
+            continue;
+        }
+
+        let patterns = patterns(location, best, index.hidden_volumes.contains(&volume.id()));
+        for some in patterns.chunks(MAX_PATHS) {
+            let paths: Vec<String> = some.iter().map(|pattern| pattern.path.clone()).collect();
+            let matches = visible(volume.match_paths(fs.cred(), paths).await.at(&volume.info().name))?;
+            for (nth, ino) in matches.into_iter().flatten() {
+                found.push(DeepMatch { volume: volume.clone(), ino, length: some[nth].length });
+            }
+        }
+    }
+
+    found.sort_by_key(|each| Reverse(each.length));
+    Ok(found)
+}
+
+/// A final slash makes a single name a directory's, which is cheaper to find.
+fn patterns(location: &str, best: usize, is_volume_hidden: bool) -> Vec<Pattern> {
+    let is_local = local_path(location).is_some();
+    let mut all = Vec::new();
+    for (nth, suffix) in suffixes(location).into_iter().enumerate() {
+        let length = components(&suffix).count();
+        if is_local && length < best {
+            break;
+        }
+
+        // An id names its run or logged model under any roots.
+        if nth == 0 {
+            let ids = components(&suffix).filter(|part| is_id(part));
+            all.extend(ids.map(|id| Pattern { path: format!("{id}/"), length }));
+        }
+        // Any component may be the volume's junction.
+        if is_volume_hidden && !is_local {
+            let tails = suffix.match_indices(['/', '@']).map(|(at, _)| format!("/{}", &suffix[at..]));
+            all.extend(tails.map(|path| Pattern { path, length }));
+        }
+        all.push(Pattern { path: if is_local { suffix } else { format!("{suffix}/") }, length });
+    }
+    all
+}
