@@ -31,6 +31,7 @@ use crate::entry::{Caller, Command, Cred, Entry};
 use crate::governance::Governing;
 use crate::governance::audit::{AuditArchive, Event, RingDates, RingIndex};
 use crate::governance::catalog::{CatalogEntry, ReplacedVolume};
+use crate::governance::doubts::Doubts;
 use crate::governance::erasures::Erasure;
 use crate::governance::hints::{Birth, ReleaseIdentity};
 use crate::governance::holds::{MirrorDependents, PinId, RemoteDependent};
@@ -182,7 +183,7 @@ fn formats() -> Vec<Format> {
         Lift LiftAsk LiftRequest Product
         Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent SnapshotHold
         Claim Handover Lineage Marks Role Stance Takeover SlotSwap
-        Governing Inherited Restriction RestrictionSummary
+        Doubts Governing Inherited Restriction RestrictionSummary
     }
 }
 
