@@ -49,6 +49,7 @@ fn only_the_user_who_mounted_passes_a_strict_policy() {
     elsewhere.fails("weft model publish $M/open /m --input file://$PWD/links", "policy risk of another cluster");
     shell.run(r"mkdir $M/risk/$'\xff'");
     elsewhere.fails("weft model publish $M/open /m --input file://$M/risk/%FF", "policy risk of another cluster");
+    shell.run(r"rmdir $M/risk/$'\xff'");
 
     // The cluster takes both root and the local user 65534 for nobody.
     for uid in [4242, 65534] {
