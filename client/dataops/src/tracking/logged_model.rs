@@ -218,8 +218,11 @@ impl Tracking {
             Ok(false) => "the model lacks a strict policy of the run",
             Err(error) if error.is_gone() || matches!(error, Error::Invalid(_)) => "the model is missing or deleted",
             Err(error) if error.is_unwritable() => {
-                let remedy = "ask its owner for write access (`weft share --write`), or log them without a model";
-                return Err(Error::Denied(format!("{outcome}: {error}; {remedy}")));
+                let path = self.logged_model_path(model.parse()?);
+                return Err(Error::Denied(format!(
+                    "{outcome}: {error}; log them without a model, or ask its owner for write access to {path} \
+                     (`setfacl -R -m u:UID:rwX` on a mount, and in any policy that governs it)"
+                )));
             }
             Err(error) => return Err(error),
         };
