@@ -178,17 +178,22 @@ def test_a_stale_parent_is_refused(api, repo):
 
 
 def test_a_short_id_names_its_commit_or_is_refused(api, repo):
-    first = put(api, repo, "file", b"one").oid
-    second = put(api, repo, "file", b"two").oid
+    first = put(api, repo, "file", b"one", parent_commit=api.repo_info(repo).sha[:7]).oid
+    newest = put(api, repo, "file", b"two", parent_commit=first[:8]).oid
 
-    assert read(api, repo, "file", revision=first[:12]) == b"one"
-    # That is how version 16's id begins.
-    with pytest.raises(RevisionNotFoundError, match="12 digits"):
-        read(api, repo, "file", revision="0000001")
-
+    for revision in first[:12], "00001", "0000001", "00000001", "000000000001":
+        assert read(api, repo, "file", revision=revision) == b"one"
     assert status(put, api, repo, "file", b"stale", parent_commit=first[:7]) == 400
-    assert status(put, api, repo, "file", b"stale", parent_commit=first[:12]) == 412
-    put(api, repo, "file", b"three", parent_commit=second[:12])
+    assert status(put, api, repo, "file", b"stale", parent_commit=first[:8]) == 412
+
+    for version in range(3, 17):
+        newest = put(api, repo, "file", b"%d" % version, parent_commit=newest[: 8 + version % 5]).oid
+    for revision in newest[:7], newest[:8]:
+        with pytest.raises(RevisionNotFoundError, match="12 digits"):
+            api.repo_info(repo, revision=revision)
+
+    put(api, repo, "file", b"17", parent_commit=newest[:7])
+    assert status(put, api, repo, "file", b"stale", parent_commit=newest[:7]) == 400
 
 
 def test_the_steps_of_push_to_hub_take_small_shards(api, repo, tmp_path):

@@ -47,7 +47,8 @@ impl<'a> Repo<'a> {
         tree.ok_or_else(|| {
             let mut why = format!("{} has no alias, version or commit {revision}", self.path);
             if revision.starts_with('0') && revision.len() < Tree::MIN_ID_DIGITS {
-                why += &format!(": give at least {} digits of a commit's id", Tree::MIN_ID_DIGITS);
+                let least = Tree::MIN_ID_DIGITS;
+                why += &format!(", or several: give {least} digits of a commit's id, or a number without padding");
             }
             Cause::NoRevision.with(why)
         })

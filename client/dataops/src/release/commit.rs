@@ -25,12 +25,14 @@ use super::{Content, Entry, Info, Manifest, PublishOptions, Ref, Releases, Sourc
 use crate::RevisionCache;
 use crate::catalog::Catalog;
 use crate::dir::Dir;
-use crate::error::{At, Error, Result, optional};
+use crate::error::{At, Error, Result, optional, visible};
 use crate::governance::inputs::Origins;
 use crate::path::{self, join, split};
 use crate::task::detached;
 
 const LOCK: &str = "commit.lock";
+/// A commit's id begins with its version, in this many hexadecimal digits.
+const VERSION_DIGITS: usize = 8;
 
 /// The changes of one commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,7 +40,7 @@ const LOCK: &str = "commit.lock";
 pub struct Commit {
     /// It becomes the version's message.
     pub message: String,
-    /// The id of the commit that must be the newest, or at least [`Tree::MIN_ID_DIGITS`] of its digits.
+    /// The id of the commit that must be the newest, or a start of it that no other commit has.
     pub parent: Option<String>,
     /// In order, each with its path in the version.
     pub changes: Vec<(String, Change)>,
@@ -81,22 +83,33 @@ fn commit_id(version: u64, digest: &str) -> String {
     format!("{version:08x}{}", &digest.trim_start_matches("sha256:")[..32])
 }
 
-/// Whether a revision is a commit's id, or the start of one. Neither an alias nor a version's name begins with 0, and
-/// clients shorten an id to no fewer than 5 digits.
-pub(crate) fn is_commit_id(revision: &str) -> bool {
+/// Whether a revision has the form of a commit's id, or of the start of one. No alias begins with 0, and clients shorten
+/// an id to no fewer than 5 digits.
+fn is_commit_id(revision: &str) -> bool {
     let is_short = revision.starts_with('0') && (5..40).contains(&revision.len());
     (is_short || revision.len() == 40) && revision.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-/// The number in what has the form of a commit's id, unless it is too short to name one commit.
+/// The lowest version whose commit's id may begin with these hexadecimal digits.
+fn first_version_with(digits: &str) -> u64 {
+    let padded = digits.chars().filter_map(|digit| digit.to_digit(16)).chain(std::iter::repeat(0));
+    padded.take(VERSION_DIGITS).fold(0, |version, digit| version * 16 + u64::from(digit))
+}
+
+/// The version in a commit's id. `None` for a zero-padded number, and for too few digits to name one version.
 pub(crate) fn version_of_commit(id: &str) -> Option<u64> {
-    let is_id = is_commit_id(id) && id.len() >= Tree::MIN_ID_DIGITS;
-    u64::from_str_radix(id.get(..8).filter(|_| is_id)?, 16).ok()
+    if !is_commit_id(id) || id.len() < VERSION_DIGITS {
+        return None;
+    }
+
+    let version = first_version_with(id);
+    let is_decimal = id.bytes().all(|digit| digit.is_ascii_digit());
+    let is_number = is_decimal && (id.len() < Tree::MIN_ID_DIGITS || version == 0);
+    (!is_number).then_some(version)
 }
 
 impl Tree {
-    /// The length of the shortest id. It includes digits of the digest, since a path that is created again, or rolled
-    /// back, may repeat a number.
+    /// So many digits of an id always name their commit. Fewer may be ambiguous.
     pub const MIN_ID_DIGITS: usize = 12;
 
     fn empty(ledger: &Ledger) -> Tree {
@@ -187,7 +200,7 @@ impl Releases {
                 (Some(version), _) if ledger.is_erased(version).await? => None,
                 (Some(version), _) => Some(version),
                 _ if revision == "main" => Some(ledger.newest().await?),
-                _ if is_commit_id(revision) => None,
+                (None, Ok(Ref::Version(number))) if ledger.may_be_other_commit(revision, number, cache).await? => None,
                 (None, Ok(at)) => optional(ledger.resolve(&at).await)?,
                 (None, Err(_)) => None,
             };
@@ -231,10 +244,12 @@ impl Releases {
         if commit.parent.as_ref().is_some_and(|parent| !base.id_starts_with(parent)) {
             return Ok(None);
         }
-        if commit.parent.as_ref().is_some_and(|parent| parent.len() < Tree::MIN_ID_DIGITS) {
-            let least = Tree::MIN_ID_DIGITS;
+        if let Some(parent) = &commit.parent
+            && (1..VERSION_DIGITS).contains(&parent.len())
+            && first_version_with(parent) < ledger.last_number().await?
+        {
             return Err(Error::Invalid(format!(
-                "the parent commit is ambiguous: give at least {least} digits of its id"
+                "the parent commit {parent} is ambiguous: give at least {VERSION_DIGITS} digits of its id"
             )));
         }
 
@@ -337,6 +352,25 @@ impl Ledger {
             Some(version) => Ok(version),
             None => Ok(self.names().await?.versions.pop_last().unwrap_or(0)),
         }
+    }
+
+    /// Includes versions that are retired or rolled back, whose ids clients may still hold.
+    async fn last_number(&self) -> Result<u64> {
+        Ok(Box::pin(self.numbering()).await?.last)
+    }
+
+    /// Whether the digits of a zero-padded `number` may also begin the id of another version's commit.
+    async fn may_be_other_commit(&self, digits: &str, number: u64, cache: &RevisionCache) -> Result<bool> {
+        let other = first_version_with(digits);
+        if !is_commit_id(digits) || other == number || other > self.last_number().await? {
+            return Ok(false);
+        }
+        if digits.len() <= VERSION_DIGITS {
+            return Ok(true);
+        }
+
+        let tree = visible(Box::pin(self.as_commit(other, cache)).await)?;
+        Ok(tree.is_none_or(|tree| tree.id_starts_with(digits)))
     }
 
     pub(super) async fn as_commit(&self, version: u64, cache: &RevisionCache) -> Result<Tree> {
@@ -513,13 +547,14 @@ mod tests {
     }
 
     #[test]
-    fn a_short_id_is_never_read_as_a_decimal_number() {
-        let id = commit_id(16, &"1".repeat(64));
-        for len in 5..=40 {
-            assert!(is_commit_id(&id[..len]));
-            assert_eq!(version_of_commit(&id[..len]), (len >= 12).then_some(16));
+    fn short_ids_differ_from_padded_numbers() {
+        for (id, version) in [("000000101111", 16), ("00000010a", 16), ("0000000A", 10), ("00000000e", 0)] {
+            assert_eq!(version_of_commit(id), Some(version), "{id}");
         }
-        assert!(!["16", "007", "1000000", "deadbeefcafe"].into_iter().any(is_commit_id));
+        for other in ["16", "00007", "00000010", "000000000016", "000000a", "deadbeefcafe"] {
+            assert_eq!(version_of_commit(other), None, "{other}");
+        }
+        assert_eq!(["00000", "00001", "0000001", "000000012"].map(first_version_with), [0, 4096, 16, 1]);
     }
 
     #[test]

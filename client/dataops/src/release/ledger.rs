@@ -302,7 +302,7 @@ impl Ledger {
         Ok(self.publication(version).await?.is_some_and(|event| event.version == Some(version)))
     }
 
-    /// The caller holds the lock.
+    /// A caller that takes the next number holds the lock.
     pub(super) async fn numbering(&self) -> Result<Numbering> {
         let published = self.publication(u64::MAX).await?.and_then(|event| event.version);
         let listed = self.names().await?.with_erased().pop_last();

@@ -51,8 +51,8 @@ use weft_client::fs::Fs;
 
 pub use self::alias::AliasChange;
 pub use self::annotate::{Annotation, Details};
+pub(crate) use self::commit::version_of_commit;
 pub use self::commit::{Change, Commit, Tree};
-pub(crate) use self::commit::{is_commit_id, version_of_commit};
 pub(crate) use self::dependents::{Dependent, State};
 pub use self::diff::{Diff, FileChange, ValueChange};
 pub use self::draft::{Packaging, PublishPlan};

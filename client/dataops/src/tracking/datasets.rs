@@ -142,9 +142,7 @@ pub(super) fn candidates(location: &str, roots: &Roots) -> Vec<String> {
 fn hub_revision(revision: &str) -> String {
     match revision {
         "main" => "latest".into(),
-        // An ambiguous id names no version, and none has the number 0.
-        id if crate::release::is_commit_id(id) => crate::release::version_of_commit(id).unwrap_or(0).to_string(),
-        _ => revision.into(),
+        _ => crate::release::version_of_commit(revision).map_or(revision.into(), |version| version.to_string()),
     }
 }
 
