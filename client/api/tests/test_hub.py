@@ -196,19 +196,21 @@ def test_a_short_id_names_its_commit_or_is_refused(api, repo):
     assert status(put, api, repo, "file", b"stale", parent_commit=newest[:7]) == 400
 
 
-def test_the_steps_of_push_to_hub_take_small_shards(api, repo, tmp_path):
-    api.create_branch(repo, branch="main", exist_ok=True)
+def test_the_steps_of_push_to_hub_take_small_shards(api, tmp_path):
+    repo = api.create_repo(f"team/{unique()}", repo_type="dataset").repo_id
+    api.create_branch(repo, branch="main", exist_ok=True, repo_type="dataset")
 
-    files = {"test.parquet": b"PAR1", "binary": b"a\0b"}
+    files = {"data/test.parquet": b"PAR1", "en/test-00000-of-00001.parquet": b"PAR1\0"}
+    local = tmp_path / "shard"
     shards = []
     for name, content in files.items():
-        (tmp_path / name).write_bytes(content)
-        shards.append(CommitOperationAdd(name, tmp_path / name))
-        api.preupload_lfs_files(repo, shards[-1:], revision="main")
-        (tmp_path / name).unlink()
+        local.write_bytes(content)
+        shards.append(CommitOperationAdd(name, local))
+        api.preupload_lfs_files(repo, shards[-1:], revision="main", repo_type="dataset")
+        local.unlink()
 
-    api.create_commit(repo, shards, commit_message="Push", revision="main")
-    assert tree(api.snapshot_download(repo)) == files
+    api.create_commit(repo, shards, commit_message="Push", revision="main", repo_type="dataset")
+    assert tree(api.snapshot_download(repo, repo_type="dataset")) == files
 
 
 def test_a_client_before_1_gets_replies_that_it_can_parse(api, http):
@@ -288,10 +290,12 @@ def test_an_upload_with_xet_says_what_to_set(api, repo):
     Path("large.bin").write_bytes(LARGE)
 
     call = f"HfApi().upload_file(repo_id='{repo}', path_in_repo='large.bin', path_or_fileobj='large.bin')"
-    command = [sys.executable, "-c", f"from huggingface_hub import HfApi; {call}"]
+    tiny = f"HfApi().upload_file(repo_id='{repo}', path_in_repo='tiny.bin', path_or_fileobj=bytes(9))"
+    command = [sys.executable, "-c", f"from huggingface_hub import HfApi; {tiny}; {call}"]
     result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=False)
     assert result.returncode != 0
     assert "HF_HUB_DISABLE_XET" in result.stderr, result.stderr
+    assert read(api, repo, "tiny.bin") == bytes(9)
 
 
 def test_an_upload_needs_its_signature_and_its_hash(api, http, repo):

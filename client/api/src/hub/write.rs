@@ -6,16 +6,14 @@ use http::StatusCode;
 use ignore::gitignore::GitignoreBuilder;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use weft_dataops::release::{Change, Commit, MANIFEST};
+use weft_dataops::release::{Change, Commit, Kind, MANIFEST};
 
 use super::{Repo, read};
 use crate::call::{Call, json_response, ok, parse_json};
 use crate::error::{Cause, Result};
 
-/// A larger file is uploaded by itself. Smaller texts are part of the commit, which is held in memory.
+/// A larger file is uploaded by itself. Smaller ones are part of the commit, which is held in memory.
 const MAX_REGULAR_BYTES: u64 = 1 << 10;
-/// These count as binary whatever their first bytes are.
-const BINARY_SUFFIXES: [&str; 4] = [".arrow", ".bin", ".parquet", ".safetensors"];
 const MAX_COMMIT_BYTES: usize = 32 << 20;
 const MAX_IGNORE_BYTES: u64 = 1 << 20;
 
@@ -30,17 +28,13 @@ struct Preupload {
 struct Planned {
     path: String,
     size: u64,
-    /// The first bytes, in Base64.
-    sample: Option<String>,
 }
 
 impl Planned {
-    /// Clients count on LFS for a binary file of any size: `datasets` deletes each shard before the commit.
-    fn needs_lfs(&self) -> bool {
-        let has_nul = |sample: &str| STANDARD.decode(sample).is_ok_and(|bytes| bytes.contains(&0));
-        let has_suffix = BINARY_SUFFIXES.into_iter().any(|suffix| self.path.ends_with(suffix));
-        let is_binary = has_suffix || self.sample.as_deref().is_some_and(has_nul);
-        self.size > MAX_REGULAR_BYTES || (self.size > 0 && is_binary)
+    fn is_shard(&self) -> bool {
+        self.size > 0
+            && self.path.ends_with(".parquet")
+            && (self.path.starts_with("data/") || self.path.contains("-of-"))
     }
 }
 
@@ -85,11 +79,15 @@ pub(super) async fn preupload(repo: &Repo<'_>, call: &mut Call, revision: &str) 
     }
     let rules = rules.build().map_err(invalid)?;
 
+    // `datasets` announces each shard by itself, and deletes it before the commit, so it needs LFS at any size. Other
+    // small files stay in the commit, which also works in a client that uses Xet in place of LFS.
+    let is_lone_shard = repo.kind == Kind::Dataset && matches!(files.as_slice(), [file] if file.is_shard());
+
     let plan = |file: &Planned| {
         let path = &file.path;
         let is_new = read::find(&tree, path).is_none();
         let is_ignored = is_new && rules.matched_path_or_any_parents(path.trim_start_matches('/'), false).is_ignore();
-        let mode = if file.needs_lfs() { "lfs" } else { "regular" };
+        let mode = if is_lone_shard || file.size > MAX_REGULAR_BYTES { "lfs" } else { "regular" };
         // A folder from `weft model get` has its manifest, and the new version gets its own.
         json!({ "path": path, "uploadMode": mode, "shouldIgnore": is_ignored || path == MANIFEST })
     };
