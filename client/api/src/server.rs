@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::uri::Authority;
-use http::{HeaderValue, Request, Response, StatusCode, header};
+use http::{HeaderValue, Request, Response, StatusCode, Uri, header};
 use hyper::body::Incoming;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -67,11 +67,11 @@ impl Server {
         Ok((caller, id.trim().into()))
     }
 
-    /// The gateway's public URL: its scheme, and what follows `://`.
-    pub(crate) fn origin(&self, call: &Call) -> Result<(&str, String)> {
-        match self.options.url.as_deref().and_then(|url| url.split_once("://")) {
-            Some((scheme, rest)) => Ok((scheme, rest.to_string())),
-            None => self.requested_origin(call).map(|(scheme, host)| (scheme, host.to_string())),
+    /// The gateway's URL for this client. One that bypasses the proxy may be unable to reach the public URL.
+    pub(crate) fn url(&self, call: &Call) -> Result<String> {
+        match &self.options.url {
+            Some(url) if is_forwarded(call) || has_host_of(call, url) => Ok(url.clone()),
+            _ => self.requested_origin(call).map(|(scheme, host)| format!("{scheme}://{host}")),
         }
     }
 
@@ -136,6 +136,16 @@ impl<'a> SearchRoot<'a> {
         }
         Ok(())
     }
+}
+
+fn is_forwarded(call: &Call) -> bool {
+    call.head.headers.keys().any(|name| name.as_str() == "forwarded" || name.as_str().starts_with("x-forwarded-"))
+}
+
+/// Whether the request names the URL's host, with any port.
+pub(crate) fn has_host_of(call: &Call, url: &str) -> bool {
+    let Some(Ok(requested)) = call.header("host").map(str::parse::<Authority>) else { return false };
+    url.parse::<Uri>().is_ok_and(|url| url.host().is_some_and(|host| host.eq_ignore_ascii_case(requested.host())))
 }
 
 /// `ID:SECRET`.

@@ -20,7 +20,7 @@ pub(crate) use self::lfs::expire_forever;
 use self::route::{Route, check_id};
 use crate::call::{Call, json_response, ok};
 use crate::error::{Cause, Error, Result};
-use crate::server::{SearchRoot, Server};
+use crate::server::{SearchRoot, Server, has_host_of};
 
 /// The team of a repository that has none, since the client cannot parse a URL without one.
 const NO_TEAM: &str = "_/";
@@ -70,17 +70,15 @@ impl<'a> Repo<'a> {
     }
 
     fn url(&self, call: &Call) -> Result<String> {
-        let (scheme, host) = self.server.origin(call)?;
-        Ok(format!("{scheme}://{host}{}", self.url_path()))
+        Ok(format!("{}{}", self.server.url(call)?, self.url_path()))
     }
 
     /// The URL from which the client parses the repository's kind and id. In an HTTP URL, 0.x takes `hub` for the
-    /// kind, and after a commit it accepts no host but that of `HF_ENDPOINT`.
+    /// kind, and no client accepts a host other than that of its `HF_ENDPOINT`.
     fn display_url(&self, call: &Call) -> Result<String> {
-        match Dialect::of(call) {
-            Dialect::Legacy => Ok(format!("hf://{}s/{}", self.kind, self.id)),
-            Dialect::Current => self.url(call),
-        }
+        let url = self.url(call)?;
+        let is_parsable = Dialect::of(call) == Dialect::Current && has_host_of(call, &url);
+        Ok(if is_parsable { url } else { format!("hf://{}s/{}", self.kind, self.id) })
     }
 
     fn url_path(&self) -> String {

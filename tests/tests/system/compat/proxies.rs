@@ -19,15 +19,20 @@ fn the_api_uses_its_public_urls_and_answers_beside_slow_uploads() {
     gateway.read_until("serving");
 
     let connect = || TcpStream::connect(("127.0.0.1", gateway.port)).unwrap();
+    let forwarded = format!("{key}x-forwarded-proto: https\r\n");
     let post = |path: &str, body: Value| {
-        let response = gateway.request("POST", path, &key, &body.to_string());
+        let response = gateway.request("POST", path, &forwarded, &body.to_string());
         assert_eq!(response.status, 200, "{response:?}");
         serde_json::from_str::<Value>(&response.body).unwrap()
     };
     let mut idle = connect();
 
     assert_eq!(gateway.get("/mlflow/").header("location"), Some("https://weft.example/experiments"));
-    post("/hub/api/repos/create", json!({ "organization": "t", "name": "m" }));
+    let repository = json!({ "organization": "t", "name": "m" });
+    assert_eq!(post("/hub/api/repos/create", repository.clone())["url"], "hf://models/t/m");
+    let direct = gateway.request("POST", "/hub/api/repos/create", &key, &repository.to_string());
+    assert!(direct.body.contains("http://127.0.0.1:"), "{direct:?}");
+
     let objects = json!({ "objects": [{ "oid": "1".repeat(64), "size": 9 }] });
     let batch = post("/hub/t/m.git/info/lfs/objects/batch", objects).to_string();
     assert!(batch.contains("https://api.example:8443/"), "{batch}");
