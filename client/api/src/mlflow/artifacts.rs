@@ -51,7 +51,9 @@ pub(super) async fn answer(store: &Tracking, caller: &Caller, call: &mut Call, p
 /// A file that was written in another way may have an escape in its name.
 async fn find(store: &Tracking, path: &str) -> Result<String> {
     let exact = store.artifact_path(path)?;
-    let stored = artifact_names::stored(path);
+    // Decoded, the name of a registered model could be that of another.
+    let Some((owner, rest)) = path.split_once("/artifacts/") else { return Ok(exact) };
+    let stored = format!("{owner}/artifacts/{}", artifact_names::stored(rest));
     if stored == path || store.fs().try_exists(&exact).await? {
         return Ok(exact);
     }
