@@ -10,16 +10,20 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Body as _, Incoming};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 use weft_listener::{Body, BoxError};
 
+use crate::allowance;
 use crate::error::{Cause, Result};
-use crate::memory::{Memory, Share};
+use crate::memory::{FREE_BYTES, Memory, Share};
 
 pub(crate) const MAX_JSON_BYTES: usize = 4 << 20;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-static MEMORY: Memory = Memory::new();
+static UPLOADS: Memory = Memory::new();
+/// JSON and commits cannot give memory back before their end, so uploads do not share it with them.
+static WHOLE_BODIES: Memory = Memory::new();
 
 pub(crate) struct Call {
     pub(crate) head: Parts,
@@ -27,6 +31,8 @@ pub(crate) struct Call {
     pub(crate) path: Vec<String>,
     /// Whether a key has been accepted.
     pub(crate) is_known: bool,
+    /// The user who is charged for a whole body.
+    pub(crate) user: String,
     /// The API and the client, for the audit trail.
     pub(crate) protocol: &'static str,
     pub(crate) address: IpAddr,
@@ -39,6 +45,7 @@ pub(crate) struct Call {
 pub(crate) struct Piece {
     pub(crate) bytes: Bytes,
     _memory: Share,
+    _allowance: Option<OwnedSemaphorePermit>,
 }
 
 impl Call {
@@ -47,7 +54,7 @@ impl Call {
         let decode = |part: &str| String::from_utf8_lossy(&urlencoding::decode_binary(part.as_bytes())).into_owned();
         let path: Vec<String> = head.uri.path().split('/').filter(|part| !part.is_empty()).map(decode).collect();
         let protocol = if path.first().is_some_and(|api| api == "hub") { "hub" } else { "mlflow" };
-        Call { head, path, is_known: false, protocol, address, body, unread: Bytes::new() }
+        Call { head, path, is_known: false, user: String::new(), protocol, address, body, unread: Bytes::new() }
     }
 
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
@@ -75,7 +82,8 @@ impl Call {
     async fn read(&mut self, len: usize, may_be_short: bool) -> Result<Piece> {
         let left = self.body.size_hint().exact().map(|left| left.saturating_add(self.unread.len() as u64));
         let expected = left.map_or(len, |left| left.min(len as u64) as usize);
-        let mut memory = MEMORY.share(expected);
+        let mut memory = if may_be_short { UPLOADS.share(expected) } else { WHOLE_BODIES.share(expected) };
+        let mut allowed = None;
 
         let mut bytes = BytesMut::new();
         while bytes.len() < len {
@@ -89,10 +97,13 @@ impl Call {
             }
 
             let arrived = self.unread.len().min(len - bytes.len());
+            if !may_be_short && allowed.is_none() && bytes.len() + arrived > FREE_BYTES {
+                allowed = Some(allowance::acquire(&self.user, expected).await);
+            }
             memory.grow_to(bytes.len() + arrived).await;
             bytes.extend_from_slice(&self.unread.split_to(arrived));
         }
-        Ok(Piece { bytes: bytes.freeze(), _memory: memory })
+        Ok(Piece { bytes: bytes.freeze(), _memory: memory, _allowance: allowed })
     }
 
     pub(crate) async fn whole(&mut self, limit: usize) -> Result<Piece> {

@@ -2,6 +2,7 @@
 //!
 //! A gateway keeps no state of its own, and runs each request as the user of its access key.
 
+mod allowance;
 mod call;
 mod error;
 mod hub;

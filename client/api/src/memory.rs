@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 const POOL_BYTES: usize = 64 << 20;
 const RESERVE_BYTES: usize = 32 << 20;
 /// So much of a body waits for no other. The number of connections bounds it.
-const FREE_BYTES: usize = 32 << 10;
+pub(crate) const FREE_BYTES: usize = 32 << 10;
 /// How long a slow sender may hold scarce memory.
 const HOLD: Duration = Duration::from_secs(2);
 

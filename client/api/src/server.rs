@@ -64,6 +64,7 @@ impl Server {
         let caller =
             self.identities.caller_via(id.trim(), call.protocol, Some(call.address)).await.map_err(rejection)?;
         call.is_known = true;
+        call.user.clone_from(&caller.name);
         Ok((caller, id.trim().into()))
     }
 
