@@ -176,6 +176,14 @@ impl Provider {
     /// # Errors
     /// Any [`Error`].
     pub async fn finish(&self, attempt: &Attempt, callback: Callback) -> Result<SignIn> {
+        // The browser keeps the attempt, and so could claim the nonce in a command's link without its verifier.
+        if console_login::is_challenge(&attempt.nonce) {
+            return Err(Error::Denied("this code is for `weft login`: paste it there".into()));
+        }
+        self.redeem(attempt, callback).await
+    }
+
+    async fn redeem(&self, attempt: &Attempt, callback: Callback) -> Result<SignIn> {
         let known = self.check_callback(attempt, &callback).await?;
 
         let form = [

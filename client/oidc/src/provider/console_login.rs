@@ -17,7 +17,7 @@ impl Provider {
     /// # Errors
     /// As [`Provider::check`], or the challenge is malformed.
     pub async fn begin_for_command(&self, redirect: Url, challenge: &str) -> Result<(Url, Attempt)> {
-        if !URL_SAFE_NO_PAD.decode(challenge).is_ok_and(|hash| hash.len() == SHA256_OUTPUT_LEN) {
+        if !is_challenge(challenge) {
             return Err(Error::Denied("the link is incomplete: copy all of it from `weft login`".into()));
         }
 
@@ -50,6 +50,11 @@ impl Provider {
         let nonce = URL_SAFE_NO_PAD.encode(digest(&SHA256, verifier.as_bytes()));
         let attempt = Attempt { state: String::new(), nonce, verifier: verifier.into(), redirect: redirect.into() };
         let callback = Callback { code: code.into(), ..Callback::default() };
-        Ok(DevicePoll::Done(Box::new(self.finish(&attempt, callback).await?)))
+        Ok(DevicePoll::Done(Box::new(self.redeem(&attempt, callback).await?)))
     }
+}
+
+/// The nonce of a browser's own sign-in is shorter.
+pub(super) fn is_challenge(text: &str) -> bool {
+    URL_SAFE_NO_PAD.decode(text).is_ok_and(|hash| hash.len() == SHA256_OUTPUT_LEN)
 }

@@ -165,6 +165,9 @@ async fn without_a_device_flow_only_the_command_redeems_the_consoles_code() {
     assert!(matches!(provider.finish_for_command(redirect(), &code, "other").await, Err(Error::Denied(_))));
     assert!(matches!(provider.finish_for_command(redirect(), &code, "mine").await, Ok(DevicePoll::Done(_))));
 
+    let in_browser = super::Attempt { nonce: challenge.clone(), verifier: "mine".into(), ..attempt };
+    assert!(matches!(provider.finish(&in_browser, approve(&url)).await, Err(Error::Denied(_))));
+
     let of_another_sign_in = format!("{challenge} nonce");
     assert!(matches!(provider.finish_for_command(redirect(), &of_another_sign_in, "mine").await, Err(Error::Token(_))));
 }
