@@ -74,8 +74,7 @@ impl Images {
     async fn repeat_change(&self, system: &Group, command: SiteCommand, act: Act) -> Result<(), Refusal> {
         let leader = &self.copier.site.leader;
         Box::pin(leader.propose(system, command)).await?;
-        Box::pin(leader.note(system, PrincipalId(0), act)).await;
-        Ok(())
+        Box::pin(leader.note(system, PrincipalId(0), act)).await
     }
 }
 
