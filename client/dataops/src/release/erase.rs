@@ -90,8 +90,10 @@ pub struct Erasure {
 
 impl ErasePlan {
     pub(super) fn leave(&mut self, warning: String) {
-        self.warnings.push(warning.clone());
-        self.incomplete.push(warning);
+        if !self.incomplete.contains(&warning) {
+            self.warnings.push(warning.clone());
+            self.incomplete.push(warning);
+        }
     }
 }
 

@@ -34,6 +34,7 @@ mod register;
 mod resolve;
 mod retire;
 mod run_copy;
+mod run_search;
 mod source;
 mod staging;
 mod tree;

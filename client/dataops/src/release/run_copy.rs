@@ -1,29 +1,34 @@
 //! The files of a version in its run, and in that run's logged models. They are erased with it.
 
-use std::collections::BTreeSet;
-
 use weft_client::erasures::{CopySearch, RunCopies, VersionTrace};
 use weft_client::{Ino, Refusal, Volume, VolumeId, XattrMode, XattrName};
 use weft_core::access::guard::SOURCE_XATTR;
 
 use super::erase::permitted;
+use super::run_search::NamedRuns;
 use super::staging::Staged;
 use super::{ErasePlan, Holder, HolderKind, Ledger, Source};
-use crate::error::{At, Error, Result, optional};
-use crate::path::{self, components, join};
-use crate::tracking::{ModelId, Roots, RunId, experiment_of, source_path};
+use crate::error::{At, Error, Result, optional, visible};
+use crate::mount;
+use crate::path::{self, join};
+use crate::tracking::experiment_of;
 
 impl Staged {
     /// The manifest names only the source of a registration, and by a URI.
     pub(super) async fn set_source(&self, source: &Source) -> Result<()> {
-        let Source::Cluster(source) = source else { return Ok(()) };
-        if experiment_of(source).is_none() {
+        let Ledger { fs, volume, path, .. } = &self.ledger;
+        let source = match source {
+            Source::Cluster(dir) => Some(Box::pin(path::canonicalize(fs, dir)).await?),
+            // The directory of a bare file name is empty.
+            Source::Local(dir) => visible(Box::pin(mount::cluster_path(fs, &dir.join("."))).await)?.flatten(),
+        };
+        let Some(source) = source else { return Ok(()) };
+        if experiment_of(&source).is_none() {
             return Ok(());
         }
 
-        let Ledger { fs, volume, path, .. } = &self.ledger;
         let name = XattrName::parse(SOURCE_XATTR).expect("a valid name");
-        volume.set_xattr(fs.cred(), self.ino, name, source.clone().into(), XattrMode::Set).await.at(path)
+        volume.set_xattr(fs.cred(), self.ino, name, source.into(), XattrMode::Set).await.at(path)
     }
 }
 
@@ -43,91 +48,64 @@ impl Ledger {
             }
             return Ok(Vec::new());
         };
-        let Some((first, uris)) = trace.sources.split_first() else { return Ok(Vec::new()) };
 
+        let mut named = NamedRuns::parse(&trace.sources);
         let mut search = CopySearch::default();
         search.files.clone_from(files);
 
         // The source has a search of its own, which nothing in the rest of the run can prevent.
         let mut volumes = Vec::new();
-        let source = source_path(first);
-        if let Some(source) = &source {
-            search.is_source = true;
-            volumes.extend(Box::pin(self.erase_in(source, &mut search, reason, plan)).await?);
-        } else if first.starts_with("models:/") {
-            plan.warnings.push(format!("it is a copy of the version {first}, which needs an erasure of its own"));
-        } else {
-            plan.leave(format!("files in {first} stay: that is no run or logged model of this cluster"));
+        match (&named.source, &named.given) {
+            (Some(source), _) => {
+                search.is_source = true;
+                volumes.extend(Box::pin(self.erase_in(source, &mut search, reason, plan)).await?);
+            }
+            (None, Some(uri)) if uri.starts_with("models:/") => {
+                plan.warnings.push(format!("it is a copy of the version {uri}, which needs an erasure of its own"));
+            }
+            (None, Some(uri)) => {
+                plan.leave(format!("files in {uri} stay: that is no run or logged model of this cluster"))
+            }
+            (None, None) => {}
         }
 
         search.is_source = false;
-        let owners = Box::pin(self.run_and_models(source.as_deref(), uris, plan)).await?;
-        for owner in owners {
-            let artifacts = join(&owner, "artifacts");
-            if source.as_ref() != Some(&artifacts) {
+        Box::pin(self.add_related(&mut named, plan)).await?;
+        for owner in &named.own {
+            let artifacts = join(owner, "artifacts");
+            if named.source.as_ref() != Some(&artifacts) {
                 search.skip =
-                    source.as_deref().and_then(|path| path.strip_prefix(artifacts.as_str())).map(String::from);
+                    named.source.as_deref().and_then(|path| path.strip_prefix(artifacts.as_str())).map(String::from);
                 volumes.extend(Box::pin(self.erase_in(&artifacts, &mut search, reason, plan)).await?);
             }
+        }
+
+        search.skip = None;
+        for owner in &named.inputs {
+            Box::pin(self.report_copies(&join(owner, "artifacts"), &mut search, plan)).await?;
         }
         Ok(volumes)
     }
 
-    /// The directories of the runs and logged models that a version names, of those models' runs, and of all models
-    /// that these runs have logged.
-    async fn run_and_models(
-        &self,
-        source: Option<&str>,
-        uris: &[String],
-        plan: &mut ErasePlan,
-    ) -> Result<BTreeSet<String>> {
-        let home = source.and_then(experiment_of);
-        let root = home.map_or_else(|| Roots::default().experiments, |home| path::split(home).0.to_string());
+    /// Removes nothing: an input may be a base model, which must outlast what was derived from it.
+    async fn report_copies(&self, path: &str, search: &mut CopySearch, plan: &mut ErasePlan) -> Result<()> {
+        let mut found = ErasePlan::default();
+        self.erase_in(path, search, None, &mut found).await?;
 
-        let mut named: BTreeSet<String> = uris.iter().filter_map(|uri| owner_path(&root, path::split(uri).1)).collect();
-        if let Some((source, home)) = source.zip(home) {
-            let names: Vec<&str> = components(&source[home.len()..]).take(2).collect();
-            named.insert(join(home, names.join("/")));
+        for file in found.artifacts {
+            plan.leave(format!(
+                "the copy {file} stays, because it belongs to an input: delete it, unless it is harmless"
+            ));
         }
-
-        let experiments: BTreeSet<String> =
-            named.iter().map(|owner| path::split(path::split(owner).0).0.to_string()).collect();
-        let mut logged: Vec<(String, String)> = Vec::new();
-        for experiment in experiments {
-            match self.logged_models(&experiment).await {
-                Ok(models) => {
-                    for (model, run) in models {
-                        logged.extend(owner_path(&root, &model).zip(owner_path(&root, &run)));
-                    }
-                }
-                // A registration may name a run of another server.
-                Err(error) if error.is_gone() && home.is_some_and(|home| home != experiment) => {}
-                Err(error) if error.is_gone() => plan.leave(format!(
-                    "its experiment {experiment} was not found: unless that is deleted, make it reachable there"
-                )),
-                Err(error) if is_out_of_reach(&error) => {
-                    plan.leave(format!("the logged models in {experiment} were not searched: {error}"));
-                }
-                Err(error) => return Err(error),
+        for Holder { kind, name } in found.holders {
+            if kind != HolderKind::Input {
+                plan.leave(format!("copies in its input {path} stay until the {} {name} is deleted", kind.name()));
             }
         }
-
-        for (model, run) in &logged {
-            if named.contains(model) {
-                named.insert(run.clone());
-            }
+        for warning in found.incomplete {
+            plan.leave(warning);
         }
-        for (model, run) in logged {
-            if named.contains(&run) {
-                named.insert(model);
-            }
-        }
-        Ok(named)
-    }
-
-    async fn logged_models(&self, experiment: &str) -> Result<Vec<(String, String)>> {
-        let (volume, dir, rest) = self.approach(experiment, experiment).await?;
-        volume.logged_models(self.fs.cred(), dir, &rest).await.at(experiment)
+        Ok(())
     }
 
     /// Returns the volume, if it was searched.
@@ -191,7 +169,7 @@ impl Ledger {
 
     /// An experiment may be closed to the governor, or be only in snapshots. Returns the nearest directory that is
     /// neither, and the rest of `target`, which the leader follows.
-    async fn approach(&self, experiment: &str, target: &str) -> Result<(Volume, Ino, String)> {
+    pub(super) async fn approach(&self, experiment: &str, target: &str) -> Result<(Volume, Ino, String)> {
         let mut above = experiment;
         while !above.is_empty() && permitted(optional(self.fs.metadata(above).await))?.flatten().is_none() {
             above = path::split(above).0;
@@ -218,17 +196,8 @@ impl Ledger {
     }
 }
 
-/// The directory of the run or logged model with this id, if it is one.
-fn owner_path(root: &str, id: &str) -> Option<String> {
-    match (id.parse::<RunId>(), id.parse::<ModelId>()) {
-        (Ok(run), _) => Some(format!("{root}/{}/runs/{run}", run.experiment())),
-        (_, Ok(model)) => Some(format!("{root}/{}/models/{model}", model.experiment())),
-        _ => None,
-    }
-}
-
 /// Whether no repetition could remove the files. A publisher chooses the source, so this must not prevent an erasure.
-fn is_out_of_reach(error: &Error) -> bool {
+pub(super) fn is_out_of_reach(error: &Error) -> bool {
     let is_unfit = matches!(error.refusal(), Some(Refusal::Invalid { .. } | Refusal::TooLarge { .. }));
     is_unfit || error.is_bad_path() || error.is_gone() || error.is_unwritable()
 }

@@ -158,6 +158,13 @@ fn an_open_file_escapes_neither_an_erasure_nor_the_trail() {
     assert!(is_readable(&cached));
     shell.run("weft dataset erase /v/d@1 --reason asked");
     wait_for("the cached pages to go", || !is_readable(&cached));
+
+    let run = "v/7/runs/00000007ffffffffffffffffffffffff/artifacts";
+    shell.run(&format!("weft mkdir -p /{run}; weft put f /{run}/f"));
+    let mounted = mount.path.join(run).join("f");
+    wait_for("the artifact", || mounted.exists());
+    shell.run(&format!("weft model publish {mounted:?} /v/m; weft model erase /v/m@1 --reason asked"));
+    assert_eq!(shell.run(&format!("weft ls /{run}")), "");
 }
 
 #[test]
@@ -175,8 +182,11 @@ fn an_erasure_removes_checkpoints_and_lists_a_promoted_copy() {
             echo '{{"format": 1, "run_id": "{id}{of_run}"}}' >doc; weft put doc /v/7/models/m-{id}{number}/model.json"#
         ));
     }
+    let elsewhere = "/v/8/models/m-00000008ffffffffffffffffffffffff";
     shell.run(&format!(
-        "weft mkdir -p {run}; weft put f {run}/last; weft put same-size {run}/first
+        "weft mkdir -p {elsewhere}/artifacts; weft put f {elsewhere}/artifacts/f
+        weft cat /v/7/models/m-{id}1/model.json | weft put - {elsewhere}/model.json
+        weft mkdir -p {run}; weft put f {run}/last; weft put same-size {run}/first
         weft model publish weft:{} /v/m; weft model publish f /v/prod --input /v/m@1",
         model(1)
     ));
@@ -187,6 +197,7 @@ fn an_erasure_removes_checkpoints_and_lists_a_promoted_copy() {
 
     let names = |dir: &str| shell.run(&format!("weft ls {dir} | xargs"));
     assert_eq!(names(&run), "first");
+    assert_eq!(names(&format!("{elsewhere}/artifacts")), "");
     assert_eq!(names(&model(1)), "empty");
     assert_eq!(names(&model(2)), "empty requirements.txt");
     assert_eq!(names(&model(3)), "empty f requirements.txt");
