@@ -471,6 +471,7 @@ async fn promote(client: &Client, name: &str, json: bool) -> Result<(), Failure>
     let text = match target.filter(|target| target.base.id != 0) {
         Some(target) => format!(
             "promoted volume {name}: it is writable, with the contents of {} at {}\n\
+             repeat the erasures that came after that time: those versions may be readable here\n\
              when that site is back, run there: weft mirror reverse {}",
             RemoteVolume::source_of(&target),
             human::time(target.base.made),

@@ -113,7 +113,7 @@ fn erasures_and_inheritance_pass_through_a_mirror_to_its_subscriber() {
     assert!(there.run("weft policy set risk --strict 2>&1").contains("/vague@1"));
     wait_for("the end of the warning", || !is_warned(&there));
 
-    between.run("weft mirror promote v");
+    assert!(between.run("weft mirror promote v 2>&1").contains("repeat the erasures"));
     let former = hub.shell();
     former.run("weft model erase /v/knn@1 --reason request; weft mirror reverse v --continuous");
     wait_for("the stall", || former.run("weft mirror status v").contains("Its volume has /knn/1"));
