@@ -1,7 +1,7 @@
 //! Reads and hashes files for an erasure, since the governor may have no right to. Both go on over several requests,
 //! so no file is too large for that, and no disk too slow.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -15,7 +15,7 @@ use weft_core::limits::MAX_EXTENT;
 use weft_core::namespace::inode::ExtentBody;
 use weft_core::refusal::Refusal;
 
-use super::Enforcer;
+use super::{Enforcer, run_inputs};
 use crate::chunk::index::ChunkKey;
 use crate::meta::copier::Copier;
 
@@ -33,6 +33,8 @@ const KEPT_HASHES: usize = 10_000;
 const DIGEST_BYTES: usize = "sha256:".len() + 64;
 /// No run or logged model has a longer id.
 const MAX_ID_BYTES: usize = 64;
+/// Of the runs among a version's inputs. Each record of its tombstone repeats them.
+const MAX_RUNS_BYTES: usize = 16 << 10;
 /// Begins a manifest's list of files, which comes last.
 const FILES: &[u8] = b",\n  \"files\": [";
 
@@ -189,6 +191,13 @@ fn describe(bytes: &[u8], size: u64, found: &mut FoundVersion) {
                 trace.sources.push(format!("{scheme}:/{id}"));
             }
         }
+    } else {
+        let inputs = manifest.inputs.iter().map(|input| &input.path).chain(&manifest.external_inputs);
+        let runs: BTreeSet<String> = inputs.map(String::as_str).filter_map(run_inputs::as_source).collect();
+        if runs.iter().map(String::len).sum::<usize>() > MAX_RUNS_BYTES {
+            return;
+        }
+        trace.sources.extend(runs);
     }
 
     // Without a source, no files need to be compared.
@@ -238,7 +247,17 @@ struct Manifest {
     #[serde(default)]
     digest: String,
     registration: Option<Registration>,
+    #[serde(default)]
+    inputs: Vec<Input>,
+    #[serde(default)]
+    external_inputs: Vec<String>,
     files: Vec<Entry>,
+}
+
+#[derive(Deserialize)]
+struct Input {
+    #[serde(default)]
+    path: String,
 }
 
 #[derive(Default, Deserialize)]

@@ -27,6 +27,7 @@ mod pins;
 mod products;
 mod report;
 mod resend;
+mod run_inputs;
 mod snapshot_caches;
 mod spool;
 mod task;

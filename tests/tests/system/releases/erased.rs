@@ -201,6 +201,16 @@ fn an_erasure_removes_checkpoints_and_lists_a_promoted_copy() {
     assert_eq!(names(&model(1)), "empty");
     assert_eq!(names(&model(2)), "empty requirements.txt");
     assert_eq!(names(&model(3)), "empty f requirements.txt");
+
+    // Local files: a model among the inputs keeps its copies, and the version's own run does not.
+    shell.run(&format!("weft model publish f /v/tuned --input {}", model(3)));
+    shell.fails("weft model erase /v/tuned@1 --reason asked", "belongs to an input");
+    assert_eq!(names(&model(3)), "empty f requirements.txt");
+
+    shell.run(&format!(
+        "weft model publish same-size /v/local --input {run}; weft model erase /v/local@1 --reason asked"
+    ));
+    assert_eq!(names(&run), "");
 }
 
 #[test]
