@@ -24,6 +24,7 @@ mod connect;
 mod dependents;
 mod endpoint;
 mod enrol;
+mod erased;
 mod failures;
 mod fleet;
 pub mod fuzzing;

@@ -40,6 +40,7 @@ impl Mirrors {
             }
             MirrorRequest::CheckErased { trees, .. } => {
                 group.read(|view| check_erased(view, volume.id, &trees)).await??;
+                Box::pin(super::erased::check_copies(&group, volume.space, &trees)).await?;
                 Ok(MirrorResponse::Done)
             }
             _ => Err(unexpected()),

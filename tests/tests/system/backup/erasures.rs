@@ -113,10 +113,22 @@ fn erasures_and_inheritance_pass_through_a_mirror_to_its_subscriber() {
     assert!(there.run("weft policy set risk --strict 2>&1").contains("/vague@1"));
     wait_for("the end of the warning", || !is_warned(&there));
 
-    assert!(between.run("weft mirror promote v 2>&1").contains("repeat the erasures"));
     let former = hub.shell();
+    let run = "7/runs/00000007ffffffffffffffffffffffff/artifacts";
+    former.run(&format!("weft mkdir -p /v/{run}; echo weights | weft put - /v/{run}/f"));
+    wait_for("the run", || !fails(&between, &format!("weft cat /v/{run}/f | grep weights")));
+    assert!(between.run("weft mirror promote v 2>&1").contains("repeat the erasures"));
+    between.run(&format!("weft snapshot create v@kept; weft rm /v/{run}/f"));
+
+    former.run(&format!("weft model publish weft:/v/{run} /late; weft model erase /late@1 --reason request"));
     former.run("weft model erase /v/knn@1 --reason request; weft mirror reverse v --continuous");
-    wait_for("the stall", || former.run("weft mirror status v").contains("Its volume has /knn/1"));
+    let status = || former.run("weft mirror status v 2>&1 || true");
+    wait_for("the stall", || status().contains("Its volume has /knn/1"));
     between.run("weft model erase /v/knn@1 --reason request");
-    former.run("weft mirror status v --wait");
+
+    let copy = format!("/.snapshot/kept/{run}/f");
+    wait_for("the stall at the run's file", || status().contains(&copy));
+    between.run(&format!("weft model publish weft:/v{copy} /found; weft model erase /found@1 --reason request"));
+    between.fails(&format!("weft cat /v{copy}"), "erased");
+    wait_for("the reversal", || !fails(&former, "weft mirror status v --wait"));
 }
