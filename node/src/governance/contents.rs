@@ -166,6 +166,16 @@ impl Enforcer {
     }
 }
 
+/// Empty if the manifest is malformed.
+pub(crate) async fn read_digest(copier: Copier, manifest: UnreadFile) -> Result<String, Refusal> {
+    let size = manifest.size;
+    let bytes = read_from(copier, manifest, 0).await?;
+
+    let mut found = FoundVersion::default();
+    describe(&bytes, size, &mut found);
+    Ok(found.digest)
+}
+
 /// Adds the digest, the sources and the files from the first bytes of a manifest. A malformed one adds nothing.
 fn describe(bytes: &[u8], size: u64, found: &mut FoundVersion) {
     let is_whole = bytes.len() as u64 == size;

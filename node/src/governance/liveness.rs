@@ -79,6 +79,30 @@ impl<'a> Liveness<'a> {
         Ok(self.attr(volume, dir).await?.is_some_and(|dir| dir.flags().has(Flags::LEDGER)))
     }
 
+    /// The last volume that a path enters, and the rest of the path, which need not exist.
+    pub(crate) async fn last_volume(&self, path: &str) -> Result<Option<(Volume, String)>, Refusal> {
+        let Some(mut volume) = self.map.volume_named(ROOT_VOLUME) else { return Ok(None) };
+        let mut dir = Ino::ROOT;
+        let mut rest = path;
+        let mut end = 0;
+        for name in path.split('/').skip(1) {
+            end += 1 + name.len();
+            let Ok(name) = Name::parse(name.to_string()) else { return Ok(None) };
+            match self.lookup(volume, dir, name).await? {
+                Some(Found::Inode(attr)) => dir = attr.ino,
+                Some(Found::Junction(slot)) => {
+                    let target = self.map.volumes_of(slot.space).find(|each| each.slot == slot.slot && each.is_live());
+                    let Some((target, below)) = target.zip(path.get(end..)) else { return Ok(None) };
+                    volume = target;
+                    dir = Ino::ROOT;
+                    rest = below;
+                }
+                None => break,
+            }
+        }
+        Ok(Some((volume.clone(), rest.to_string())))
+    }
+
     /// For a release of which only the path is known: whether no ledger that may have had the path has the version.
     pub(crate) async fn is_gone_from(&self, path: &str, version: u64) -> Result<bool, Refusal> {
         let number = Name::parse(version.to_string())?;

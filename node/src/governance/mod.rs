@@ -42,6 +42,7 @@ use weft_core::governance::Rules;
 pub(crate) use accesses::CopySource;
 pub(crate) use aliases::protections;
 pub(crate) use attach::rebind;
+pub(crate) use contents::read_digest;
 pub(crate) use dependents::{remote_dependents, revise_dependents};
 pub(crate) use enforce::{Enforcer, Request, published};
 pub(crate) use gate::{Resource, Turn};

@@ -4,7 +4,7 @@
 //! - `rounds`: the keys that have changed since each standby's last rounds.
 //! - `control`: the requests that start and end an import. `driver`: takes it through its phases.
 //! - `claims`: what this cluster tells a source or a standby, and how it reacts to them.
-//! - `withdraw`: takes the erasures and revocations that only a standby knows.
+//! - `withdraw`: takes the erasures and revocations that only a standby knows. `withheld`: checks their effect.
 //! - `clients`: their leases, locks and maps at a takeover.
 //! - `crate::mirror::standby` fetches a standby's images from its source, and `crate::mirror::handover` exchanges the
 //!   claims of the two sites.
@@ -17,6 +17,7 @@ mod export;
 mod receive;
 mod rounds;
 mod withdraw;
+mod withheld;
 
 use std::sync::Arc;
 use std::time::Duration;

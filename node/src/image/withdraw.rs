@@ -26,7 +26,10 @@ impl Images {
         group.cluster_level().require(FeatureLevel::REFERENCES)?;
         if space != Part::Cluster.space() {
             let trees: Option<Vec<Birth>> = list.iter().map(Withdrawal::tree).collect();
-            return erase(group, space, trees.ok_or_else(unexpected)?).await;
+            return match trees {
+                Some(trees) => erase(group, space, trees).await,
+                None => Box::pin(self.check_withheld_in(group, space, list)).await,
+            };
         }
         if group.id() != GroupId::SYSTEM {
             return Err(unexpected());
@@ -47,6 +50,8 @@ impl Images {
         if known.iter().any(|each| each.time == erasure.time) {
             return Ok(());
         }
+
+        Box::pin(self.check_withheld(&erasure)).await?;
 
         let what = format!("{}@{}, which {} had erased, from a standby", erasure.path, erasure.version, erasure.user);
         let act = Act::new("erasure recovered", what).in_tenant(erasure.tenant);

@@ -71,6 +71,7 @@ fn audits_and_erasures_account_for_a_standby() {
     let here = home.shell();
     let there = away.shell();
     here.run("weft volume create v; echo 1 >f; weft dataset publish f /v/d; weft user add bob --uids '*' --out bob");
+    here.run("weft volume create purged; weft dataset publish f /purged/d");
     follow(&away, &home, "home");
 
     there.run("weft user renew bob --out renewed; weft --credential renewed cat /v/d/1/f");
@@ -80,10 +81,16 @@ fn audits_and_erasures_account_for_a_standby() {
 
     assert!(there.run("weft site failover home 2>&1").contains("repeat the erasures"));
     here.run("weft dataset erase /v/d@1 --reason request; weft user revoke bob");
+    here.run(
+        "weft dataset erase /purged/d@1 --reason request; weft volume delete purged --yes --now --discard-releases",
+    );
+    wait_for("the purge", || here.json("weft volume list --json").as_array().map(Vec::len) == Some(2));
     there.run("weft cat /v/d/1/f; weft site failover home --fence");
 
     trust_by(&away, &home, "home", &["--standby"]);
-    here.run("weft site standby --from standby --accept-loss --wait");
+    here.fails("weft site standby --from standby --accept-loss --wait", "/d@1 of its volume purged");
+    there.run("weft dataset erase /purged/d@1 --reason request");
+    here.run("weft site standby --from standby --wait");
     for shell in [&here, &there] {
         shell.fails("weft cat /v/d/1/f", "erased");
         shell.fails("weft user renew bob --out again", "no such user");
