@@ -37,7 +37,7 @@ fn versions_inherit_by_any_spelling_and_their_path_still_works_for_a_denied_user
         is_denied(&format!("/n/{version}/f"));
     }
     ada.fails(&format!("weft model publish rows /n --input runs:/{:032}", 1), "name its directory");
-    let said = ada.run("weft model publish rows /n --input s3://other/1/f --input file:///gone/g 2>&1");
+    let said = ada.run("weft model publish rows /n --input s3://other/1/f --input file:///gone/g.csv 2>&1");
     assert!(said.contains("passes on no policy"), "{said}");
     intern.run("weft cat /n/5/f >/dev/null; weft model publish rows /n --input s3://loans/1/f");
 
@@ -129,4 +129,39 @@ fn an_input_may_begin_inside_a_result_or_in_an_unattached_volume() {
         admin.run(&format!("weft model publish f /m --input {uri}"));
         intern.fails(&format!("weft cat /m/{version}/f"), "ermission denied");
     }
+}
+
+#[test]
+fn an_input_above_runs_inherits_and_an_ambiguous_one_is_refused() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let ada = user(&admin, "ada");
+    let intern = user(&admin, "intern");
+
+    // A restored copy stands in for a run.
+    let id = format!("01e00000{:024}", 1);
+    admin.run(&format!(
+        "weft volume create v; weft mkdir -p /v/lake/exp/by-name /v/lake/exp/7/runs /data /drop
+        echo 1 >f; cp f a.csv; weft put f /data/a.csv; weft dataset publish f /v/loans
+        weft policy create risk --read 'u:admin | u:ada' --write u:admin; weft policy attach risk /v/loans
+        weft model publish a.csv /v/inner --input /v/loans@1; weft snapshot create v@s
+        weft restore /v/inner/1 --to /v/lake/exp/7/runs/{id}; weft policy set risk --strict"
+    ));
+
+    let by_id = format!("runs:/{id}");
+    for (version, uri) in (1..).zip(["s3://exp/7/runs/", "s3://lake", by_id.as_str()]) {
+        ada.run(&format!("weft model publish f /m --input {uri}"));
+        intern.fails(&format!("weft cat /m/{version}/f"), "ermission denied");
+    }
+
+    ada.fails("weft model publish f /open --input file:///gone/data/a.csv", "may also be");
+    ada.fails("weft model publish f /open --input file:///gone/point", "may be a mount point");
+    ada.run("weft model publish f /open --input s3://data/a.csv --input s3://external/table");
+    intern.run("weft cat /open/1/f; weft model publish f /open --input file:///gone/point");
+
+    admin.run(
+        "weft volume create hidden --at /drop/box; weft policy attach risk /drop/box --orphans skip
+        weft policy create drop --read u:admin --write 'u:admin | u:ada'; weft policy attach drop /drop",
+    );
+    ada.fails("weft model publish f /open --input s3://box", "its path in the cluster");
 }

@@ -30,6 +30,8 @@ pub(crate) struct Origins {
     pub(crate) names: Option<Arc<NameIndex>>,
     /// Warnings about inputs whose policies are not known for certain.
     pub(crate) doubt: Option<String>,
+    /// Set while the user can still spell an input differently, unlike one that a run has recorded.
+    pub(crate) refuses_ambiguity: bool,
     /// Where the result registers as a [consumer](super::consumers).
     pub(crate) paths: BTreeSet<String>,
     /// See [`ResolvedOrigins::locations`].
@@ -49,6 +51,11 @@ struct Batch {
 }
 
 impl Origins {
+    /// For the inputs that a user names now.
+    pub(crate) fn refusing_ambiguity() -> Origins {
+        Origins { refuses_ambiguity: true, ..Origins::default() }
+    }
+
     /// Adds the object at a path, which people know as `input`, without what is below it.
     pub(crate) fn add_path<'a>(&'a mut self, fs: &'a Fs, path: &'a str, input: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
@@ -73,6 +80,15 @@ impl Origins {
             Some(earlier) => format!("{earlier}; {doubt}"),
             None => doubt,
         });
+    }
+
+    /// An error or a warning, by [`Origins::refuses_ambiguity`].
+    pub(crate) fn add_ambiguity(&mut self, why: String) -> Result<()> {
+        if self.refuses_ambiguity {
+            return Err(Error::Invalid(why));
+        }
+        self.add_doubt(why);
+        Ok(())
     }
 
     /// Takes over the warnings and gaps of another search.

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use weft_client::fs::Fs;
 use weft_client::{Ino, Kind, Volume, VolumeId};
 
-use super::{governance, now_s, policies};
+use super::{governance, inspect_all, now_s, policies};
 use crate::catalog::Catalog;
 use crate::error::{At, Result, visible};
 use crate::locate::{DirId, Location, locate_all};
@@ -28,8 +28,12 @@ pub(crate) struct NameIndex {
     pub(crate) volumes: Vec<Volume>,
     /// Those with a ledger that the user may read, but knows no path to.
     pub(crate) with_pathless_ledgers: BTreeSet<VolumeId>,
-    /// Those of them that are attached below a directory that the user may not list.
+    /// The guarded ones that the user may read in, and that are attached below a directory that the user may not list.
     pub(crate) hidden_volumes: BTreeSet<VolumeId>,
+    /// The paths of the guarded volumes.
+    pub(crate) guarded_roots: Vec<String>,
+    /// Those of `policies`.
+    pub(crate) attachments: Vec<String>,
     parents: BTreeMap<String, BTreeSet<String>>,
     /// Directories that may have any name.
     unlisted: BTreeSet<String>,
@@ -47,6 +51,7 @@ impl NameIndex {
                 index.insert(&path);
             }
             Box::pin(index.add_ledgers(fs)).await?;
+            Box::pin(index.add_roots(fs)).await?;
 
             let mut tops = Vec::new();
             for policy in Box::pin(policies::list(fs)).await? {
@@ -54,6 +59,7 @@ impl NameIndex {
                     tops.extend(policy.paths);
                 }
             }
+            index.attachments.clone_from(&tops);
             index.add_trees(fs, tops).await?;
             Ok(index)
         })
@@ -67,20 +73,42 @@ impl NameIndex {
                 let volume = fs.client().volume_by_id(info.id).await?;
                 let found = visible(volume.find_ledgers(fs.cred()).await.at(&info.name))?;
                 for ino in found.into_iter().flatten() {
-                    dirs.extend([DirId::new(info.id, ino), DirId::new(info.id, Ino::ROOT)]);
+                    dirs.insert(DirId::new(info.id, ino));
                 }
                 self.volumes.push(volume);
             }
         }
 
         for (dir, location) in locate_all(fs, &dirs).await? {
-            if dir.ino == Ino::ROOT && matches!(location, Location::Hidden | Location::Unknown(_)) {
-                self.hidden_volumes.insert(dir.volume);
-            }
             if let Location::At(path) = &location {
                 self.insert(path);
             } else if location != Location::Absent {
                 self.with_pathless_ledgers.insert(dir.volume);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the junctions of the guarded volumes.
+    async fn add_roots(&mut self, fs: &Fs) -> Result<()> {
+        let mut roots = BTreeSet::new();
+        for volume in &self.volumes {
+            let attached = volume.attachments(fs.cred()).await.at(&volume.info().name);
+            if visible(attached)?.flatten().is_some() {
+                roots.insert(DirId::new(volume.id(), Ino::ROOT));
+            }
+        }
+
+        for (root, location) in locate_all(fs, &roots).await? {
+            if let Location::At(path) = &location {
+                self.insert(path);
+                self.guarded_roots.push(path.clone());
+            } else if matches!(location, Location::Hidden | Location::Unknown(_)) {
+                let volume = fs.client().volume_by_id(root.volume).await?;
+                let top = inspect_all(fs, &volume, &[Ino::ROOT]).await?.pop().flatten();
+                if top.is_some_and(|top| top.readable) || self.with_pathless_ledgers.contains(&root.volume) {
+                    self.hidden_volumes.insert(root.volume);
+                }
             }
         }
         Ok(())

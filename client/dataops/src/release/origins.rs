@@ -46,7 +46,10 @@ impl Releases {
 
         let tracking = Tracking::new(fs.clone(), Arc::default(), Arc::new(RevisionCache::new(0)));
         for uri in &provenance.external_inputs {
-            let Some(local) = local_file(uri) else {
+            // The mounts of this machine identify a file that it has.
+            let local = local_file(uri);
+            origins.refuses_ambiguity = local.is_none();
+            let Some(local) = local else {
                 tracking.add_location(&mut origins, uri).await?;
                 continue;
             };

@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use weft_client::fs::Fs;
 use weft_client::{Ino, Volume};
 
-use super::suffixes::{is_id, is_url, local_path, suffixes};
+use super::suffixes::{Matching, Namesake, is_id, is_url, local_path, suffixes};
 use crate::error::{At, Result, visible};
 use crate::governance::inputs::Origins;
 use crate::governance::name_index::NameIndex;
@@ -28,20 +28,18 @@ struct DeepMatch {
     length: usize,
 }
 
-/// Adds the matches of a location that people know as `input`, and returns whether there are any. Of a local path,
-/// only the longest count, and `best` components have matched already.
-pub(super) async fn add(
-    fs: &Fs,
-    origins: &mut Origins,
-    index: &NameIndex,
-    location: &str,
-    input: &str,
-    mut best: usize,
-) -> Result<bool> {
-    let mut is_found = false;
-    for DeepMatch { volume, ino, length } in find(fs, index, location, best).await? {
-        if local_path(location).is_some() && length < best {
-            break;
+/// Adds the matches of an input. Of a local path, only the longest count, and the others are namesakes.
+pub(super) async fn add(fs: &Fs, origins: &mut Origins, index: &NameIndex, matching: &mut Matching<'_>) -> Result<()> {
+    let input = matching.input;
+    let mut best = matching.best;
+    let matches = find(fs, index, matching.location, matching.is_identified).await?;
+    for DeepMatch { volume, ino, length } in matches {
+        if local_path(matching.location).is_some() && length < best {
+            let governing = volume.governing(fs.cred(), &[ino]).await.at(input)?.pop().flatten();
+            for policy in governing.into_iter().flat_map(|governing| governing.strict) {
+                matching.namesakes.push(Namesake { name: format!("data in volume {}", volume.info().name), policy });
+            }
+            continue;
         }
 
         let Some(attr) = visible(volume.getattr(fs.cred(), ino).await.at(input))? else { continue };
@@ -65,18 +63,19 @@ pub(super) async fn add(
             }
         }
 
-        is_found = true;
+        matching.best = matching.best.max(length);
         if !holds_ledger {
             best = best.max(length);
         }
     }
-    Ok(is_found)
+    Ok(())
 }
 
 /// Longest first.
-async fn find(fs: &Fs, index: &NameIndex, location: &str, best: usize) -> Result<Vec<DeepMatch>> {
-    // The URIs of MLflow and the Hub begin above a ledger.
-    let may_begin_anywhere = local_path(location).is_some() || is_url(location);
+async fn find(fs: &Fs, index: &NameIndex, location: &str, is_release: bool) -> Result<Vec<DeepMatch>> {
+    // Without an id, the URIs of MLflow and the Hub begin above a ledger.
+    let has_id = location.split('/').any(is_id);
+    let may_begin_anywhere = !is_release && (local_path(location).is_some() || is_url(location) || has_id);
 
     let mut found = Vec::new();
     for volume in &index.volumes {
@@ -84,7 +83,7 @@ async fn find(fs: &Fs, index: &NameIndex, location: &str, best: usize) -> Result
             continue;
         }
 
-        let patterns = patterns(location, best, index.hidden_volumes.contains(&volume.id()));
+        let patterns = patterns(location, index.hidden_volumes.contains(&volume.id()));
         for some in patterns.chunks(MAX_PATHS) {
             let paths: Vec<String> = some.iter().map(|pattern| pattern.path.clone()).collect();
             let matches = visible(volume.match_paths(fs.cred(), paths).await.at(&volume.info().name))?;
@@ -99,14 +98,11 @@ async fn find(fs: &Fs, index: &NameIndex, location: &str, best: usize) -> Result
 }
 
 /// A final slash makes a single name a directory's, which is cheaper to find.
-fn patterns(location: &str, best: usize, is_volume_hidden: bool) -> Vec<Pattern> {
+fn patterns(location: &str, is_volume_hidden: bool) -> Vec<Pattern> {
     let is_local = local_path(location).is_some();
     let mut all = Vec::new();
     for (nth, suffix) in suffixes(location).into_iter().enumerate() {
         let length = components(&suffix).count();
-        if is_local && length < best {
-            break;
-        }
 
         // An id names its run or logged model under any roots.
         if nth == 0 {

@@ -27,7 +27,7 @@ pub(super) const WARNING_TAG: &str = "weft.warning";
 impl Tracking {
     /// Lets a run inherit from inputs that it is about to record.
     pub(super) async fn inherit_inputs(&self, run: &Dir, datasets: &[Dataset], models: &[String]) -> Result<Origins> {
-        let mut origins = Origins::default();
+        let mut origins = Origins::refusing_ambiguity();
         for dataset in datasets {
             self.add_dataset(&mut origins, dataset).await?;
         }

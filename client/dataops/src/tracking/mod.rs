@@ -15,6 +15,7 @@ mod locations;
 mod logged_model;
 mod metrics;
 mod names;
+mod prefixes;
 mod register;
 mod registry;
 mod run;

@@ -1,13 +1,14 @@
 //! Longest-suffix matching, for an input whose beginning only its user knows: a mount point, or a gateway's directory.
 //!
 //! A match with strictly governed data counts as that data, although it may be a namesake. All matches of a URI count,
-//! and the longest ones of a local path. A shorter one is a warning, since it is likely by chance.
+//! and the longest ones of a local path. A shorter one is likely by chance, so the user is asked for the path in the cluster.
 
 use std::sync::Arc;
 
 use weft_client::Flags;
 
 use super::locations::{Reached, paths_of, url_path};
+use super::prefixes::Prefixes;
 use super::{ModelId, Roots, RunId, Tracking, deep_matches};
 use crate::error::{Error, Result, visible};
 use crate::governance::inputs::Origins;
@@ -25,6 +26,24 @@ pub(crate) struct Match {
     pub(super) length: usize,
 }
 
+/// The state of the search for one input.
+pub(super) struct Matching<'a> {
+    pub(super) location: &'a str,
+    /// The location as people know it, without secrets.
+    pub(super) input: &'a str,
+    /// The length of the longest match so far.
+    pub(super) best: usize,
+    /// It exists under the known roots with its whole name, or ends with a release's whole path.
+    pub(super) is_identified: bool,
+    pub(super) namesakes: Vec<Namesake>,
+}
+
+/// A governed match that does not count.
+pub(super) struct Namesake {
+    pub(super) name: String,
+    pub(super) policy: String,
+}
+
 impl Tracking {
     /// Adds the strictly governed data that a location may stand for, besides what it has been `resolved` to.
     pub(super) async fn add_by_suffix(
@@ -39,7 +58,14 @@ impl Tracking {
         }
 
         let suffixes = suffixes(location);
-        let Some(longest) = suffixes.first() else { return Ok(()) };
+        let is_local = local_path(location).is_some();
+        let input = match suffixes.first() {
+            Some(longest) => longest.as_str(),
+            // Such as `.`, which may be a mount point.
+            None if is_local && !location.is_empty() => location,
+            None => return Ok(()),
+        };
+
         let index = match origins.names.clone() {
             Some(index) => index,
             None => Arc::new(NameIndex::load(&self.fs).await?),
@@ -49,17 +75,25 @@ impl Tracking {
             return Ok(());
         }
 
-        let is_local = local_path(location).is_some();
-        let whole = components(longest).count();
-        let mut best = resolved.as_ref().map_or(0, |known| known.length);
-        let is_exact = is_local && best >= whole;
+        let whole = components(input).count();
+        let best = resolved.as_ref().map_or(0, |known| known.length);
+        let is_whole = resolved.is_some() && best >= whole;
+        let is_exact = is_local && is_whole;
+        let is_identified = is_whole || (is_local && self.is_in_release(resolved.as_ref()).await?);
+        let mut matching = Matching { location, input, best, is_identified, namesakes: Vec::new() };
+
+        let prefixes = if is_url(location) && !is_whole {
+            Box::pin(Prefixes::load(&self.fs, &index)).await?
+        } else {
+            Prefixes::default()
+        };
 
         let mut found = Vec::new();
         for path in Box::pin(self.match_ids(location)).await? {
             found.push(Match { path, length: whole });
         }
         for suffix in &suffixes {
-            for path in Box::pin(self.match_suffix(&index, suffix)).await? {
+            for path in Box::pin(self.match_suffix(&index, &prefixes, suffix)).await? {
                 found.push(Match { path, length: components(suffix).count() });
             }
         }
@@ -69,7 +103,6 @@ impl Tracking {
             found.retain(|each| !inside.starts_with(&join(&each.path, "")));
         }
 
-        let mut doubt = None;
         for Match { path, length } in found {
             let mut own = Origins::default();
             visible(own.add_tree(&self.fs, &path, &path).await)?;
@@ -79,36 +112,36 @@ impl Tracking {
                 continue;
             }
 
-            best = best.max(length);
-            let counts = !is_exact && (!is_local || length == best);
-            let new = inherited.iter().find(|each| !origins.policies.passes_on(&each.policy));
-            match new {
-                Some(_) if counts => origins.add_tree(&self.fs, &path, &path).await?,
-                Some(new) => {
-                    doubt = Some(format!("may also be {path}, and does not pass on its policy {}", new.policy))
+            matching.best = matching.best.max(length);
+            if is_exact || (is_local && length < matching.best) {
+                for each in inherited {
+                    matching.namesakes.push(Namesake { name: path.clone(), policy: each.policy });
                 }
-                None if counts => origins.add_doubts_of(own),
-                None => {}
+            } else if inherited.iter().all(|each| origins.policies.passes_on(&each.policy)) {
+                origins.add_doubts_of(own);
+            } else {
+                origins.add_tree(&self.fs, &path, &path).await?;
             }
         }
 
-        if !is_exact && !origins.passes_on_all(&index.policies) {
-            let deep = deep_matches::add(&self.fs, origins, &index, location, longest, best);
-            let is_found = Box::pin(deep).await? || best > 0;
-
-            // A URL has its whole name, so without a match it is outside the cluster, or ends at a hidden junction.
-            if !is_found && (!is_url(location) || !index.hidden_volumes.is_empty()) {
-                doubt = Some("was not found in the cluster, and passes on no policy".to_string());
-            }
+        // The servers' scan follows the size of the volumes.
+        if !is_whole && !origins.passes_on_all(&index.policies) {
+            Box::pin(deep_matches::add(&self.fs, origins, &index, &mut matching)).await?;
         }
-        if let Some(doubt) = doubt {
-            origins
-                .add_doubt(format!("the input {longest} {doubt}: if it is there, name it by its path in the cluster"));
+        if origins.passes_on_all(&index.policies) {
+            return Ok(());
         }
-        Ok(())
+        matching.report(origins, prefixes.is_partial)
     }
 
-    /// The runs and logged models whose ids are in a location. Refuses the URI of one under other roots.
+    /// One name alone may be that of a mount point.
+    async fn is_in_release(&self, resolved: Option<&Match>) -> Result<bool> {
+        let Some(known) = resolved.filter(|known| known.length > 1) else { return Ok(false) };
+        let attr = visible(self.fs.metadata(&known.path).await.map_err(Error::from))?;
+        Ok(attr.is_some_and(|attr| attr.flags().has(Flags::SEALED)))
+    }
+
+    /// The runs and logged models whose ids are in a location. Refuses the URI of a missing one with a low number.
     async fn match_ids(&self, location: &str) -> Result<Vec<String>> {
         let mut found = Vec::new();
         for part in location.split('/') {
@@ -133,9 +166,12 @@ impl Tracking {
         Ok(found)
     }
 
-    async fn match_suffix(&self, index: &NameIndex, suffix: &str) -> Result<Vec<String>> {
+    async fn match_suffix(&self, index: &NameIndex, prefixes: &Prefixes, suffix: &str) -> Result<Vec<String>> {
+        let mut bases = index.bases(suffix);
+        bases.extend(prefixes.bases(suffix));
+
         let mut found = Vec::new();
-        for base in index.bases(suffix) {
+        for base in bases {
             // In a release, one name such as `1` or `train.csv` is too common for a warning. The servers match it.
             if !suffix.contains('/') {
                 let dir = visible(self.fs.metadata(join(&base, "")).await.map_err(Error::from))?;
@@ -149,6 +185,65 @@ impl Tracking {
         }
         Ok(found)
     }
+}
+
+impl Matching<'_> {
+    /// Refuses an input that may have a further strict policy, or warns where that is unlikely.
+    fn report(&self, origins: &mut Origins, has_unseen_prefixes: bool) -> Result<()> {
+        const REMEDY: &str = "name it by its path in the cluster";
+        let input = self.input;
+
+        let namesake = self.namesakes.iter().find(|each| !origins.policies.passes_on(&each.policy));
+        if let Some(Namesake { name, policy }) = namesake {
+            let why =
+                format!("the input {input} may also be {name}, whose policy {policy} it does not pass on: {REMEDY}");
+            if !self.is_identified {
+                return origins.add_ambiguity(why);
+            }
+            origins.add_doubt(why);
+        }
+
+        if self.may_be_any_directory(has_unseen_prefixes) {
+            return origins.add_ambiguity(format!(
+                "the input {input} may be a mount point or directory with strictly governed data: {REMEDY}. If it is \
+                 outside the cluster, name a file in it that has an extension, or leave it out"
+            ));
+        }
+
+        // A URL has its whole name, so after a complete search it is outside the cluster.
+        if self.best == 0 && (!is_url(self.location) || has_unseen_prefixes) {
+            origins.add_doubt(format!(
+                "the input {input} was not found in the cluster, and passes on no policy: if it is there, {REMEDY}"
+            ));
+        }
+        Ok(())
+    }
+
+    fn may_be_any_directory(&self, has_unseen_prefixes: bool) -> bool {
+        let names = fixed_names(self.input);
+        let whole = components(self.input).count();
+        let patterns = whole - names.len();
+        let is_directory = patterns > 0 || self.location.ends_with('/');
+        if self.is_identified || (!is_directory && names.last().is_some_and(|name| is_file_or_version(name))) {
+            return false;
+        }
+
+        if local_path(self.location).is_some() {
+            // The name of a mount point says nothing about the directory that it shows.
+            return self.best <= patterns + 1;
+        }
+        has_unseen_prefixes && self.location.starts_with("s3") && self.best < whole
+    }
+}
+
+fn is_file_or_version(name: &str) -> bool {
+    let (stem, extension) = name.rsplit_once('.').unwrap_or(("", ""));
+    name.contains('@') || (!stem.is_empty() && extension.contains(char::is_alphabetic))
+}
+
+/// The components of a path before its first pattern.
+pub(super) fn fixed_names(path: &str) -> Vec<&str> {
+    components(path).take_while(|part| !part.contains(['*', '?', '[', '{'])).collect()
 }
 
 /// Whether a location is an S3 or HTTP URL.
@@ -209,6 +304,26 @@ pub(crate) fn local_path(location: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_directory_needs_a_match_beyond_its_mount_point_or_a_complete_search() {
+        for (location, best, has_unseen_prefixes, expected) in [
+            ("/mnt/data", 1, false, true),
+            ("/mnt/data-1.2", 0, false, true),
+            ("/mnt/data/*.csv", 2, false, true),
+            ("/mnt/v/data", 2, false, false),
+            ("/home/a.csv", 0, false, false),
+            ("/data@1", 0, false, false),
+            ("s3://lake/runs", 0, true, true),
+            ("s3://lake/runs", 2, true, false),
+            ("s3://lake/runs", 0, false, false),
+            ("s3://lake/a.csv", 0, true, false),
+        ] {
+            let input = suffixes(location).remove(0);
+            let matching = Matching { location, input: &input, best, is_identified: false, namesakes: Vec::new() };
+            assert_eq!(matching.may_be_any_directory(has_unseen_prefixes), expected, "{location}");
+        }
+    }
 
     #[test]
     fn only_a_local_path_loses_components() {

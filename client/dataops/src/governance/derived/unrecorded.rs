@@ -82,6 +82,16 @@ impl Graph<'_> {
                 return Ok(vec![Source::Uncertain(format!("perhaps {path}"))]);
             }
         }
+
+        // A gateway has guessed the mount point, and the index lacks the files of results.
+        for origin in node.origins() {
+            let point =
+                local_path(location).and_then(|path| path.trim_end_matches('/').strip_suffix(origin.path.as_str()));
+            let is_guess = !origin.path.is_empty() && point.is_some_and(|point| components(point).next().is_some());
+            if is_guess && origin.versions.is_empty() && node.version().is_none() {
+                return Ok(vec![Source::Uncertain(location.into())]);
+            }
+        }
         Ok(Vec::new())
     }
 
