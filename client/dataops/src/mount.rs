@@ -84,6 +84,11 @@ pub(crate) fn points() -> Result<Vec<PathBuf>> {
     }
 }
 
+/// Whether a file is on a mount of another cluster than `site`. It blocks.
+pub(crate) fn is_foreign(path: &Path, site: u64) -> bool {
+    identity_of(path).as_deref().and_then(numbers).is_some_and(|[other, ..]| other != site)
+}
+
 /// Each line is `SOURCE POINT TYPE ...`, with octal escapes.
 fn parse_points(table: &[u8]) -> Vec<PathBuf> {
     // Latin-1 preserves the bytes of a name that is not UTF-8.

@@ -47,6 +47,10 @@ fn only_the_user_who_mounted_passes_a_strict_policy() {
     elsewhere.fails("weft model publish $M/open /m --input file://$(dirname $M)", "policy risk of another cluster");
     elsewhere.run("mkdir links; ln -s $M/risk/f links/f");
     elsewhere.fails("weft model publish $M/open /m --input file://$PWD/links", "policy risk of another cluster");
+    shell.run("mkdir -p $(seq -f $M/open/many/%g 70)");
+    elsewhere.run("mkdir wide; ln -s $M/open/many/* wide; mv links wide");
+    elsewhere.fails("weft model publish $M/open/f /m --input file://$PWD/wide", "policy risk of another cluster");
+    shell.run("rm -r $M/open/many");
     shell.run(r"mkdir $M/risk/$'\xff'");
     elsewhere.fails("weft model publish $M/open /m --input file://$M/risk/%FF", "policy risk of another cluster");
     shell.run(r"rmdir $M/risk/$'\xff'");

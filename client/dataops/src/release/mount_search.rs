@@ -18,6 +18,7 @@ struct Search<'a> {
     seen: BTreeSet<PathBuf>,
     entries: usize,
     max_entries: usize,
+    max_targets: usize,
     trees: BTreeSet<PathBuf>,
     /// One for each directory, since its files have the same policies.
     files: BTreeMap<PathBuf, PathBuf>,
@@ -27,8 +28,16 @@ struct Search<'a> {
 /// The mount points and the targets on mounts that the canonical path `top` leads to, and whether those are all. It
 /// lists no directory on a mount.
 pub(super) fn targets(top: &Path, points: &[PathBuf], max_entries: usize) -> (Vec<PathBuf>, bool) {
-    let mut search = Search { points, max_entries, ..Search::default() };
-    if !points.is_empty() {
+    run(Search { points, max_entries, max_targets: MAX_TARGETS, ..Search::default() }, top)
+}
+
+/// As [`targets`], without bounds.
+pub(super) fn all_targets(top: &Path, points: &[PathBuf]) -> (Vec<PathBuf>, bool) {
+    run(Search { points, max_entries: usize::MAX, max_targets: usize::MAX, ..Search::default() }, top)
+}
+
+fn run(mut search: Search<'_>, top: &Path) -> (Vec<PathBuf>, bool) {
+    if !search.points.is_empty() {
         search.enter(top.to_path_buf());
     }
     while let Some(dir) = search.left.pop_front() {
@@ -57,7 +66,7 @@ impl Search<'_> {
     fn list(&mut self, dir: &Path) -> io::Result<()> {
         for entry in dir.read_dir()? {
             self.entries += 1;
-            if self.entries > self.max_entries || self.trees.len() + self.files.len() > MAX_TARGETS {
+            if self.entries > self.max_entries || self.trees.len() + self.files.len() > self.max_targets {
                 self.is_partial = true;
                 self.left.clear();
                 break;

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt, stream};
@@ -60,6 +60,7 @@ impl Releases {
                 move || Ok(mount_search::targets(&top.canonicalize().at(top.as_path())?, &mount::points()?, limit));
             let (points, is_complete) = blocking(search).await?;
             if !is_complete {
+                Box::pin(self.check_foreign_links(local.clone())).await?;
                 origins.add_doubt(format!("only a part of {uri} was searched for links to strictly governed data"));
                 origins.add_unsearched(fs, uri).await?;
             }
@@ -80,6 +81,16 @@ impl Releases {
             origins.locations.insert(uri.clone());
         }
         Ok(origins)
+    }
+
+    /// Refuses a link to another cluster's strict policy, which no precaution in this one can stand in for.
+    async fn check_foreign_links(&self, top: PathBuf) -> Result<()> {
+        let site = u64::from(self.fs.client().cluster_map().site.0);
+        for target in blocking(move || foreign_targets(&top, site)).await? {
+            let dirs = mount::directories(&target).await?;
+            mount::inodes(&self.fs, dirs).await?;
+        }
+        Ok(())
     }
 
     async fn add_local(&self, origins: &mut Origins, tracking: &Tracking, local: PathBuf, uri: &str) -> Result<()> {
@@ -125,6 +136,26 @@ impl Releases {
         origins.paths.extend(top);
         origins.add_inodes(fs, inodes, root.shown("").trim_start_matches("weft:"), &path).await
     }
+}
+
+/// Everything on other clusters' mounts that a local directory leads to. It blocks.
+fn foreign_targets(top: &Path, site: u64) -> Result<Vec<PathBuf>> {
+    let points = mount::points()?;
+    if !points.iter().any(|point| mount::is_foreign(point, site)) {
+        return Ok(Vec::new());
+    }
+
+    let (mut targets, is_complete) = mount_search::all_targets(&top.canonicalize().at(top)?, &points);
+    if !is_complete {
+        return Err(Error::Conflict(format!(
+            "a part of {} cannot be read, and may link to strictly governed data of another cluster: name the \
+             directories that you have used",
+            top.display()
+        )));
+    }
+
+    targets.retain(|target| mount::is_foreign(target, site));
+    Ok(targets)
 }
 
 /// The file that a `file:` URI names, if this machine has it.
