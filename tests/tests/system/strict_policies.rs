@@ -94,6 +94,7 @@ fn covering_follows_a_directory_that_contains_a_result() {
 
     let said = admin.run("weft policy set risk --strict");
     assert!(said.contains("/r@1 now inherits the policy from /v/all/m@1"), "{said}");
+    assert!(!said.contains("plain copies"), "{said}");
 
     admin.run("weft dataset publish f /gone; weft model publish f /orphan --input /gone@1");
     admin.run("weft dataset erase /gone@1 --reason asked");

@@ -3,6 +3,7 @@
 
 mod recorded;
 mod unrecorded;
+mod untraceable;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::OnceLock;
@@ -145,6 +146,7 @@ pub(super) fn find<'a>(
 
         let mut found = graph.search(&sources, orphans);
         found.problems.extend(problems);
+        found.warnings.extend(Box::pin(graph.untraceable_warning()).await);
         Ok(found)
     })
 }

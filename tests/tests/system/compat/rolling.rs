@@ -355,6 +355,9 @@ fn a_policy_of_0_2_1_admits_the_same_people_after_the_upgrade_and_is_not_inherit
 
     check();
     assert_eq!(shell.json("weft policy show risk --json")["strict"], false);
+
+    let said = shell.run("weft policy set risk --strict --orphans skip 2>&1");
+    assert_eq!(said.matches("plain copies").count(), 1, "{said}");
 }
 
 #[test]
