@@ -248,6 +248,16 @@ def governed_inputs():
     return policy, [DatasetInput(Dataset("rows", "d1", "s3", json.dumps({"uri": f"s3:/{data}/*.csv"})))]
 
 
+def test_a_run_inherits_from_an_input_that_may_be_a_mount_point(ada, ours, client, run):
+    governed_inputs()
+    ada.use().get_run(run)
+
+    ours.use().log_inputs(run, [DatasetInput(Dataset("rows", "d1", "local", json.dumps({"uri": "/mnt/point"})))])
+    assert "may be a mount point" in client.get_run(run).data.tags["weft.warning"]
+    with pytest.raises(MlflowException, match="PERMISSION_DENIED"):
+        ada.use().get_run(run)
+
+
 def test_a_cloned_run_does_not_close_its_original(key):
     _, inputs = governed_inputs()
     weft("volume", "create", volume := unique())

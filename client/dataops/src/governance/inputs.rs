@@ -32,6 +32,8 @@ pub(crate) struct Origins {
     pub(crate) doubt: Option<String>,
     /// Set while the user can still spell an input differently, unlike one that a run has recorded.
     pub(crate) refuses_ambiguity: bool,
+    /// The ambiguous inputs that were not refused.
+    pub(crate) ambiguous: BTreeSet<String>,
     /// Where the result registers as a [consumer](super::consumers).
     pub(crate) paths: BTreeSet<String>,
     /// See [`ResolvedOrigins::locations`].
@@ -51,11 +53,6 @@ struct Batch {
 }
 
 impl Origins {
-    /// For the inputs that a user names now.
-    pub(crate) fn refusing_ambiguity() -> Origins {
-        Origins { refuses_ambiguity: true, ..Origins::default() }
-    }
-
     /// Adds the object at a path, which people know as `input`, without what is below it.
     pub(crate) fn add_path<'a>(&'a mut self, fs: &'a Fs, path: &'a str, input: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
@@ -83,10 +80,11 @@ impl Origins {
     }
 
     /// An error or a warning, by [`Origins::refuses_ambiguity`].
-    pub(crate) fn add_ambiguity(&mut self, why: String) -> Result<()> {
+    pub(crate) fn add_ambiguity(&mut self, input: &str, why: String) -> Result<()> {
         if self.refuses_ambiguity {
             return Err(Error::Invalid(why));
         }
+        self.ambiguous.insert(input.into());
         self.add_doubt(why);
         Ok(())
     }

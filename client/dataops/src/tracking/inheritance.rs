@@ -27,13 +27,18 @@ pub(super) const WARNING_TAG: &str = "weft.warning";
 impl Tracking {
     /// Lets a run inherit from inputs that it is about to record.
     pub(super) async fn inherit_inputs(&self, run: &Dir, datasets: &[Dataset], models: &[String]) -> Result<Origins> {
-        let mut origins = Origins::refusing_ambiguity();
+        let mut origins = Origins::default();
         for dataset in datasets {
             self.add_dataset(&mut origins, dataset).await?;
         }
         for model in models {
             let uri = format!("models:/{model}");
             self.add_location(&mut origins, &uri).await?;
+        }
+
+        // Autologging ignores a refusal, which would leave the run open and without its lineage.
+        for input in std::mem::take(&mut origins.ambiguous) {
+            origins.add_unsearched(&self.fs, &input).await?;
         }
 
         origins.policies.apply(&self.fs, &run.volume, run.attr.ino).await?;

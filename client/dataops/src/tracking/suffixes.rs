@@ -195,16 +195,15 @@ impl Matching<'_> {
 
         let namesake = self.namesakes.iter().find(|each| !origins.policies.passes_on(&each.policy));
         if let Some(Namesake { name, policy }) = namesake {
-            let why =
-                format!("the input {input} may also be {name}, whose policy {policy} it does not pass on: {REMEDY}");
+            let why = format!("the input {input} may also be {name}, which is under policy {policy}: {REMEDY}");
             if !self.is_identified {
-                return origins.add_ambiguity(why);
+                return origins.add_ambiguity(input, why);
             }
             origins.add_doubt(why);
         }
 
         if self.may_be_any_directory(has_unseen_prefixes) {
-            return origins.add_ambiguity(format!(
+            return origins.add_ambiguity(input, format!(
                 "the input {input} may be a mount point or directory with strictly governed data: {REMEDY}. If it is \
                  outside the cluster, name a file in it that has an extension, or leave it out"
             ));
