@@ -17,7 +17,7 @@ pub(crate) fn flip(directory: &Path, needle: &[u8]) -> usize {
         let path = entry.expect("an entry").path();
         let file = fs::File::options().read(true).write(true).open(path).expect("open a segment");
         let mut bytes = Vec::new();
-        (&file).take(4 << 20).read_to_end(&mut bytes).expect("read a segment");
+        (&file).take(8 << 20).read_to_end(&mut bytes).expect("read a segment");
         let Some(at) = bytes.windows(needle.len()).position(|bytes| bytes == needle) else { continue };
         let at = at + needle.len() / 2;
         file.write_all_at(&[bytes[at] ^ 1], at as u64).expect("write into a segment");
