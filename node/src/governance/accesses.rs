@@ -60,7 +60,7 @@ impl Request<'_> {
         };
         let notes = group.read(|view| self.judging(view, cred, all)).await?;
         notes.iter().flatten().for_each(|note| self.note(group, note));
-        self.enforcer.reporter.flush_readers().await
+        self.enforcer.reporter.flush_awaited().await
     }
 
     /// Records a read that has not returned yet, or refuses it if its version or snapshot is gone.
@@ -89,7 +89,7 @@ impl Request<'_> {
         if group.read_local(|view| self.judging(view, cred, |judge| judge.is_untraceable(epoch, ino, is_sealed)))? {
             return Err(Refusal::NoInode { volume: self.volume, ino });
         }
-        self.enforcer.reporter.flush_readers().await
+        self.enforcer.reporter.flush_awaited().await
     }
 
     /// Records a finished copy as a read of its source. Its client might not live to report that.
@@ -106,7 +106,7 @@ impl Request<'_> {
             Ok(_) => return Ok(()),
             Err(refusal) => return Err(Refusal::Unknown { why: format!("the copy is not audited yet: {refusal}") }),
         }
-        self.enforcer.reporter.flush_readers().await
+        self.enforcer.reporter.flush_awaited().await
     }
 
     /// The directories of a guarded space that a mutation may remove. Files in them may still be open.

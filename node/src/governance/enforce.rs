@@ -445,7 +445,12 @@ impl Request<'_> {
         for event in self.change_events(group, cred, op) {
             self.record(event).await?;
         }
-        Ok(())
+        self.flush_accesses().await
+    }
+
+    /// Returns once a crash cannot hide a deletion, or who has written.
+    pub(crate) async fn flush_accesses(&self) -> Result<(), Refusal> {
+        self.enforcer.reporter.flush_awaited().await
     }
 
     /// Audits the accesses of a request that went ahead, and its denial by a policy or by permissions.

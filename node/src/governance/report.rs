@@ -32,8 +32,8 @@ pub(super) struct Reporter {
     spooling: tokio::sync::Mutex<()>,
     /// How many events have left the queue. It changes under the queue's lock.
     sent: AtomicU64,
-    /// The value of `sent` from which the trail has every reader.
-    readers_end: AtomicU64,
+    /// The value of `sent` from which the trail has every event that a request waits for.
+    awaited_end: AtomicU64,
     /// The dropped events that the trail does not mention yet.
     dropped: AtomicU64,
     /// A flush has failed, and no batch has arrived since.
@@ -50,7 +50,7 @@ impl Reporter {
             spool,
             spooling: tokio::sync::Mutex::default(),
             sent: AtomicU64::new(0),
-            readers_end: AtomicU64::new(0),
+            awaited_end: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
             is_stalled: AtomicBool::new(false),
         }
@@ -64,10 +64,10 @@ impl Reporter {
 
     /// Records an access that was admitted.
     pub(super) fn list(&self, access: &Access, event: Event) {
-        let is_new_reader = self.window.lock().listed(access, &event);
+        let is_awaited = self.window.lock().listed(access, &event);
         self.push(event);
-        if is_new_reader {
-            self.readers_end.fetch_max(self.end(), Ordering::Relaxed);
+        if is_awaited {
+            self.awaited_end.fetch_max(self.end(), Ordering::Relaxed);
         }
     }
 
@@ -77,9 +77,9 @@ impl Reporter {
         self.sent.load(Ordering::Relaxed) + queue.len() as u64
     }
 
-    /// Waits until the first read in each directory is durable. Readers do not wait for a system group that is down.
-    pub(super) fn flush_readers(&self) -> BoxFuture<'_, Result<(), Refusal>> {
-        let end = self.readers_end.load(Ordering::Relaxed);
+    /// Waits until the events that [`Window::listed`] singles out are durable, but not for a system group that is down.
+    pub(super) fn flush_awaited(&self) -> BoxFuture<'_, Result<(), Refusal>> {
+        let end = self.awaited_end.load(Ordering::Relaxed);
         Box::pin(async move {
             if !self.is_stalled.load(Ordering::Relaxed) {
                 self.send_until(end).await;

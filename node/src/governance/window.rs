@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use weft_core::governance::audit::Event;
+use weft_core::governance::audit::{Event, action};
 use weft_core::ids::{PrincipalId, VolumeId};
 
 /// The same access is recorded once in this time.
@@ -73,12 +73,19 @@ impl Window {
         is_listed
     }
 
-    /// Keeps a listed event as the pattern of its count. Returns whether it is the first read in its directory.
+    /// Keeps a listed event as the pattern of its count. Returns whether its request waits until it is durable: a
+    /// deletion does, as do the first write, and the first read in each directory.
     pub(super) fn listed(&mut self, access: &Access, event: &Event) -> bool {
         let seen = self.streams.entry(access.stream.clone()).or_default();
         let tally = seen.tallies.entry(access.directory).or_default();
         tally.depth = access.depth;
-        tally.last_listed.replace(event.clone()).is_none() && access.directory.is_some()
+        let is_first = tally.last_listed.replace(event.clone()).is_none();
+
+        match event.action.as_str() {
+            action::DELETE => true,
+            action::WRITE => is_first,
+            _ => is_first && access.directory.is_some(),
+        }
     }
 
     /// Begins a new window if this one is over, and returns an event for each of its counts.

@@ -263,11 +263,13 @@ impl MetaService {
         let mut notes = Vec::new();
         let mut events = Vec::new();
         let mut moved = Vec::new();
+        let mut is_guarded_batch = false;
         let mut removals = guard::Removals::default();
         let mut _turn = None;
         if let Some(request) = &request {
             _turn = request.turn_for(&parsed.op).await?;
             let decided = with_timeout(limit, request.check_held(&group, &caller, &parsed.op)).await?;
+            is_guarded_batch = !decided.is_empty();
             taken_out.take_more(&mut parsed.op, decided);
             let reply;
             (notes, reply) = with_timeout(limit, request.check(&group, &caller, &mut parsed.op)).await?;
@@ -353,6 +355,9 @@ impl MetaService {
                 }
                 for event in events {
                     request.record(event).await?;
+                }
+                if is_guarded_batch || !notes.is_empty() {
+                    request.flush_accesses().await?;
                 }
             }
         }

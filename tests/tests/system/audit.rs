@@ -112,18 +112,21 @@ fn a_node_sends_its_records_before_it_stops() {
     let admin = cluster.shell();
     admin.run(
         "weft volume create v; weft policy create risk --read p --write p; weft policy attach risk /v
-        echo 1 >f; weft put f /v/f; weft rm /v/f",
+        echo 1 >f; weft put f /v/f; weft rm /v/f; weft mkdir /v/later",
     );
 
     cluster.nodes[0].stop();
     cluster.nodes[0].start();
     cluster.wait_healthy();
     assert_eq!(users(&admin, "delete", "/v/f"), ["admin"]);
+    assert_eq!(users(&admin, "write", "/v/later"), ["admin"]);
     assert!(!admin.run("weft audit").contains("audit-gap"));
 
+    admin.run("weft put f /v/g; weft rm /v/g");
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
     cluster.wait_healthy();
+    wait_for("the deletion", || users(&admin, "delete", "/v/g") == ["admin"]);
     wait_for("the gap", || admin.run("weft audit").contains("audit-gap"));
     assert!(admin.run("weft audit --path /v 2>&1").contains("may have lost records"));
 }
