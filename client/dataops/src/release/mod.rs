@@ -35,7 +35,6 @@ mod resolve;
 mod retire;
 mod run_copy;
 mod run_search;
-mod siblings;
 mod source;
 mod staging;
 mod tree;
