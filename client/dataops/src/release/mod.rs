@@ -35,6 +35,7 @@ mod resolve;
 mod retire;
 mod run_copy;
 mod run_search;
+mod siblings;
 mod source;
 mod staging;
 mod tree;

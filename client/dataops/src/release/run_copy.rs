@@ -80,6 +80,8 @@ impl Ledger {
             }
         }
 
+        Box::pin(self.list_siblings(&named.own, files, plan)).await;
+
         search.skip = None;
         for owner in &named.inputs {
             Box::pin(self.report_copies(&join(owner, "artifacts"), &mut search, plan)).await?;

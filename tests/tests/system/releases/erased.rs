@@ -190,9 +190,11 @@ fn an_erasure_removes_checkpoints_and_lists_a_promoted_copy() {
         weft model publish weft:{} /v/m; weft model publish f /v/prod --input /v/m@1",
         model(1)
     ));
+    shell.run(&format!("weft model publish weft:{} /v/twin", model(1)));
 
     let plan = shell.json("weft model erase /v/m@1 --reason asked --json");
     assert!(plan["holders"].to_string().contains("/v/prod@1"), "{plan}");
+    assert!(plan["holders"].to_string().contains("/v/twin@1"), "{plan}");
     assert_eq!(plan["complete"], true);
 
     let names = |dir: &str| shell.run(&format!("weft ls {dir} | xargs"));
