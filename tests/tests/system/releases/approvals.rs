@@ -68,7 +68,7 @@ fn a_policy_reaches_earlier_logs_and_retired_versions() {
     publish(shell, "/v/m", 1);
     shell.run(
         "weft policy create p --read r:admin --write r:admin --approvers r:admin; weft policy attach p /v/m
-        weft model publish weft:/v/m/1 /derived",
+        weft model publish out /derived --input /v/m@1",
     );
     let command = format!("--allow-local-users {COMMAND}");
 
