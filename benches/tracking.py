@@ -11,6 +11,7 @@ import json
 import os
 import random
 import re
+import shutil
 import signal
 import socket
 import sqlite3
@@ -239,11 +240,33 @@ def compare(weft: Weft, database: Path, seconds: float, runs: int) -> None:
     report("searching")
 
 
+def search_copies(weft: Weft, runs: int) -> None:
+    """Searches copies of one run's files, which are quicker to make than runs. Every one matches."""
+    ours, report = weft.new_gateway()
+    experiment = fill_weft(ours, 1)
+    remote = f"/experiments/{experiment}"
+    local = weft.directory.with_name("runs")
+    weft.run("get", "-rq", f"{remote}/runs", local)
+
+    [original] = local.iterdir()
+    for _ in range(runs - 1):
+        copy = local / (original.name[:8] + uuid.uuid4().hex[8:])
+        shutil.copytree(original, copy, ignore=shutil.ignore_patterns("artifacts"))
+    weft.run("put", "-rq", local, remote)
+
+    for what in "first", "repeated":
+        began = time.perf_counter()
+        found = Client(ours).post("runs/search", experiment_ids=[experiment], max_results=100)["runs"]
+        assert len(found) == min(runs, 100)
+        report(f"{what} search in {runs} copies, {time.perf_counter() - began:.1f} s")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--weft", type=Path, required=True, metavar="BINARY")
     parser.add_argument("--seconds", type=float, default=10, help="how long clients log")
     parser.add_argument("--runs", type=int, default=10_000)
+    parser.add_argument("--copies", type=int, metavar="RUNS", help="measure only a search in this many runs")
     parser.add_argument("--artifact-mib", type=int, default=2048)
     parser.add_argument("--users", type=int, default=200)
     args = parser.parse_args()
@@ -251,6 +274,10 @@ def main() -> None:
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         weft = Weft(stack, args.weft.resolve(), directory / "weft")
+        if args.copies:
+            search_copies(weft, args.copies)
+            return
+
         compare(weft, directory / "mlflow.db", args.seconds, args.runs)
 
         ours, report = weft.new_gateway()

@@ -16,11 +16,11 @@ use super::inheritance::warn;
 use super::metrics::{self, LOG, keep_latest};
 use super::names::{check_length, no_such};
 use super::run::{MAX_TAG_CHARS, add_params};
-use super::search::{Plan, Ranked};
+use super::search::{Best, Plan, Ranked};
 use super::{ACTIVE, Batch, CONCURRENCY, Dataset, ExperimentId, FORMAT, Metric, NAME_TAG, Page, Pairs, Point, Run};
 use super::{RunId, Search, Status, Tracking};
 use crate::dir::Dir;
-use crate::error::{Error, Result, optional, visible};
+use crate::error::{At, Error, Result, optional, visible};
 use crate::path::join;
 
 pub(super) const ARTIFACTS: &str = "artifacts";
@@ -29,9 +29,8 @@ const DOCUMENT: &str = "run.json";
 const CHECKPOINT_BYTES: u64 = 64 << 10;
 /// MLflow 2 lists the models of a run in this tag.
 const MODELS_TAG: &str = "mlflow.log-model.history";
-
-/// A run that matches a search, and its directory.
-type Match = Ranked<(Arc<Run>, Dir)>;
+/// A search keeps this many matches beyond its page, since the cache also has runs that only other users may read.
+const SPARE_MATCHES: usize = 1000;
 
 impl Tracking {
     /// Starts a run. Its name is the tag [`NAME_TAG`], and is invented if that is missing.
@@ -114,7 +113,15 @@ impl Tracking {
             run.end_ms = end_ms.or(run.end_ms);
             if name.is_empty() { Ok(()) } else { set_tag(&mut run.tags, NAME_TAG, Some(name)) }
         };
-        update(&self.writable_run(id).await?, id, &change).await
+        let dir = self.writable_run(id).await?;
+        let run = update(&dir, id, &change).await?;
+
+        if matches!(status, Some(Status::Finished | Status::Failed | Status::Killed))
+            && let Err(error) = Box::pin(checkpoint_all(&dir, id)).await
+        {
+            tracing::debug!(%error, "readers scan the log of this run");
+        }
+        Ok(run)
     }
 
     /// Removes a tag, which must exist.
@@ -225,11 +232,20 @@ impl Tracking {
         experiments.sort();
         experiments.dedup();
 
-        let mut matches = Vec::new();
-        for experiment in experiments {
-            matches.extend(visible(self.matching_runs(experiment, &plan, search).await)?.unwrap_or_default());
+        let mut capacity = plan.limit.saturating_add(SPARE_MATCHES);
+        loop {
+            let mut best = Best::new(&plan, capacity);
+            for experiment in &experiments {
+                visible(self.matching_runs(*experiment, &plan, search, &mut best).await)?;
+            }
+
+            let (matches, is_complete) = best.finish();
+            let page = plan.readable_page(matches, DOCUMENT).await?;
+            if is_complete || page.next.is_some() {
+                return Ok(page);
+            }
+            capacity = capacity.saturating_mul(8);
         }
-        plan.readable_page(matches, DOCUMENT).await
     }
 
     /// The directory of a run in the cluster.
@@ -242,19 +258,19 @@ impl Tracking {
         experiment: ExperimentId,
         plan: &'a Plan,
         search: &'a Search,
-    ) -> BoxFuture<'a, Result<Vec<Match>>> {
+        best: &'a mut Best<'_, (Arc<Run>, Dir)>,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let parent = self.experiment_dir(experiment).await?;
             let is_deleted = parent.entry(ACTIVE).await?.is_none();
             let runs = &parent.child(experiment::RUNS).await?;
 
-            let mut matches = Vec::new();
             let mut consider = |mut run: Arc<Run>, attr: Attr| {
                 if is_deleted {
                     Arc::make_mut(&mut run).is_deleted = true;
                 }
                 if search.view.shows(run.is_deleted) {
-                    matches.extend(plan.rank(&*run, || (run.clone(), runs.listed(&run.id.to_string(), attr))));
+                    best.offer(plan.rank(&*run, || (run.clone(), runs.listed(&run.id.to_string(), attr))));
                 }
             };
 
@@ -277,7 +293,7 @@ impl Tracking {
                 self.cache.put(&attr, "", run.clone(), run.footprint());
                 consider(run, attr);
             }
-            Ok(matches)
+            Ok(())
         })
     }
 
@@ -364,11 +380,12 @@ impl Plan {
 fn load(dir: &Dir, id: RunId) -> BoxFuture<'_, Result<Run>> {
     Box::pin(async move {
         let [document, log, active] = dir.entries([DOCUMENT, LOG, ACTIVE]).await?;
-        let (stored, log) = tokio::try_join!(dir.read_found::<Run>(DOCUMENT, document), dir.open_found(LOG, log))?;
+        let stored = dir.read_found::<Run>(DOCUMENT, document).await?;
         let mut run = Run { id, is_deleted: active.is_none(), ..stored.ok_or_else(|| no_such("run", id))? };
         check_format(dir, run.format)?;
 
-        replay(dir, log, &mut run, u64::MAX).await?;
+        let unread = log.filter(|log| log.size != run.log_offset);
+        replay(dir, dir.open_found(LOG, unread).await?, &mut run, u64::MAX).await?;
         Ok(run)
     })
 }
@@ -385,6 +402,14 @@ async fn replay(dir: &Dir, log: Option<(File, Attr)>, run: &mut Run, end: u64) -
     let part = run.log_offset..end.min(attr.size).max(run.log_offset);
     run.log_offset = part.end;
     metrics::scan(dir, &log, part, &mut |metric| keep_latest(&mut run.metrics, metric.key, metric.point)).await
+}
+
+/// Spares readers the log of a run that has ended.
+async fn checkpoint_all(dir: &Dir, id: RunId) -> Result<()> {
+    let Some(attr) = dir.entry(LOG).await?.filter(|attr| attr.size > 0) else { return Ok(()) };
+    let log = dir.volume.open(dir.fs.cred(), attr.ino, false, true).await.at(&dir.path)?;
+    log.sync().await.at(&dir.path)?;
+    checkpoint(&dir.unreported(), id, attr.size).await
 }
 
 /// `durable` bytes of the log are committed. This client also reads its own uncommitted appends, which may yet be lost.

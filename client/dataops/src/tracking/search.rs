@@ -91,6 +91,14 @@ pub(super) struct Ranked<T> {
     pub(super) item: T,
 }
 
+/// The first matches in a plan's order. Its memory follows its capacity, however many it is offered.
+pub(super) struct Best<'a, T> {
+    plan: &'a Plan,
+    capacity: usize,
+    matches: Vec<Ranked<T>>,
+    is_complete: bool,
+}
+
 #[derive(Clone, Serialize, Deserialize)]
 enum Cell {
     Number(Number),
@@ -224,6 +232,33 @@ impl Plan {
     }
 }
 
+impl<'a, T> Best<'a, T> {
+    pub(super) fn new(plan: &'a Plan, capacity: usize) -> Self {
+        Best { plan, capacity, matches: Vec::new(), is_complete: true }
+    }
+
+    pub(super) fn offer(&mut self, found: Option<Ranked<T>>) {
+        self.matches.extend(found);
+        if self.matches.len() / 2 >= self.capacity {
+            self.trim();
+        }
+    }
+
+    /// The matches, unsorted, and whether they are all that were offered.
+    pub(super) fn finish(mut self) -> (Vec<Ranked<T>>, bool) {
+        self.trim();
+        (self.matches, self.is_complete)
+    }
+
+    fn trim(&mut self) {
+        if self.matches.len() > self.capacity {
+            self.matches.select_nth_unstable_by(self.capacity, |a, b| self.plan.compare(&a.cells, &b.cells));
+            self.matches.truncate(self.capacity);
+            self.is_complete = false;
+        }
+    }
+}
+
 fn decode(token: &str, len: usize) -> Result<Vec<Cell>> {
     let cells = URL_SAFE_NO_PAD.decode(token).ok().and_then(|json| serde_json::from_slice::<Vec<Cell>>(&json).ok());
     let invalid = || Error::Invalid("Invalid page token: it is not from this search".into());
@@ -296,6 +331,24 @@ mod tests {
     fn missing_values_come_last_in_both_directions_and_pages_join_up() {
         assert_eq!(sorted("metrics.m".parse().unwrap()), [4, 2, 3, 1, 0]);
         assert_eq!(sorted("metrics.`m` desc".parse().unwrap()), [3, 2, 4, 1, 0]);
+    }
+
+    #[test]
+    fn the_best_matches_are_a_prefix_of_all() {
+        let search = Search { order: vec!["metrics.m".parse().unwrap()], ..Search::default() };
+        let plan = Plan::new(&search, &RUNS, &[]).unwrap();
+
+        for capacity in 1..=5 {
+            let mut best = Best::new(&plan, capacity);
+            for run in runs() {
+                best.offer(plan.rank(&run, || run.start_ms));
+            }
+
+            let (mut matches, is_complete) = best.finish();
+            plan.sort(&mut matches);
+            assert_eq!(plan.page(matches).items, [4, 2, 3, 1, 0][..capacity]);
+            assert_eq!(is_complete, capacity == 5);
+        }
     }
 
     #[test]
