@@ -47,8 +47,9 @@ fn versions_inherit_by_any_spelling_and_their_path_still_works_for_a_denied_user
         ada.run(&format!("weft model publish rows /o --input {uri}"));
         is_denied(&format!("/o/{version}/f"));
     }
-    let said = ada.run("weft model publish rows /o --input file:///gone/open/1/f --input models:/unlisted/1 2>&1");
-    assert!(said.contains("may also be /v/risk/loans/1/f") && said.contains("unlisted/1 was not found"), "{said}");
+    ada.fails("weft model publish rows /o --input file:///gone/open/1/f", "may also be /v/risk/loans/1/f");
+    let said = ada.run("weft model publish rows /o --input models:/unlisted/1 2>&1");
+    assert!(said.contains("unlisted/1 was not found"), "{said}");
     intern.run("weft cat /o/3/f >/dev/null");
 
     ada.run("weft model publish rows /v/open --input /v/risk/loans@1 --unlisted");
@@ -74,7 +75,7 @@ fn versions_inherit_by_any_spelling_and_their_path_still_works_for_a_denied_user
 
     // The client lists fewer directories than these.
     ada.run("mkdir -p $(seq -f wide/d%g 260) wide/d1/e/bucket; echo 1 >wide/d1/e/bucket/a.csv");
-    ada.run("weft put -r wide /v/risk/wide");
+    ada.run("weft put -r wide /v/risk/wide; weft put -r wide/d1/e/bucket /bucket");
     for (version, uri) in (1..).zip(["s3://bucket/a.csv", "file:///gone/a.csv"]) {
         ada.run(&format!("weft model publish rows /deep --input {uri}"));
         is_denied(&format!("/deep/{version}/f"));
@@ -95,12 +96,13 @@ fn links_are_recorded_without_a_policy_and_all_are_followed_under_a_strict_one()
         "weft volume create v; echo 1 >f; mkdir -p t/risk t/few t/many t/broken
         ln -s ../risk t/few/a; ln -s ../risk t/many/a; ln -s /gone t/broken/a
         for n in $(seq 70); do mkdir t/d$n; ln -s ../d$n t/many/d$n; done
-        weft put -r t /v/t
+        cp f t/risk/a.csv; cp f t/a.csv; weft put -r t /v/t; weft model publish f /named --input file:///v/t/a.csv
         for name in few many broken; do weft model publish f /$name --input /v/t/$name; done
         weft policy create risk --read r:admin --write r:admin; weft policy attach risk /v/t/risk",
     );
     let said = admin.run("weft policy set risk --strict --orphans skip 2>&1");
     assert!(said.contains("/many@1 stays open") && said.contains("/v/t/broken/a"), "{said}");
+    assert!(said.contains("/named@1 stays open, since one of its inputs may be /v/t/risk/a.csv"), "{said}");
     intern.fails("weft cat /few/1/f", "ermission denied");
 
     admin.run("weft model publish f /many --input /v/t/many");
@@ -155,6 +157,8 @@ fn an_input_above_runs_inherits_and_an_ambiguous_one_is_refused() {
     }
 
     ada.fails("weft model publish f /open --input file:///gone/data/a.csv", "may also be");
+    ada.fails("weft model publish f /open --input file:///data/a.csv", "may also be");
+    ada.fails("weft model publish f /open --input file:///v/lake/exp/by-name", "may be a mount point");
     ada.fails("weft model publish f /open --input file:///gone/point", "may be a mount point");
     ada.run("weft model publish f /open --input s3://data/a.csv --input s3://external/table");
     intern.run("weft cat /open/1/f; weft model publish f /open --input file:///gone/point");

@@ -71,7 +71,9 @@ enum Source {
     Missing(String),
     /// A version that may have been read. If the policy reaches it, the product is an orphan.
     Possible(usize),
-    /// A local path or URL that matches nothing, or a location with a governed namesake.
+    /// Governed data that a local path or URL may have meant. The product is an orphan.
+    Namesake(String),
+    /// Any other location that cannot be identified.
     Uncertain(String),
     /// With the cause.
     Unknown(String),
@@ -388,14 +390,14 @@ impl Graph<'_> {
             let restricts_orphan = orphans == Orphans::Restrict && !is_governed[at];
             for source in own {
                 match source {
-                    Source::Missing(_) | Source::Possible(_) if !restricts_orphan => {}
+                    Source::Missing(_) | Source::Namesake(_) | Source::Possible(_) if !restricts_orphan => {}
                     Source::Node(input) | Source::Possible(input) if is_governed[*input] => {
                         queue.push_back((at, self.nodes[*input].name()))
                     }
                     Source::Node(input) | Source::Possible(input) => users[*input].push(at),
                     Source::Governed(path) => queue.push_back((at, path.clone())),
                     Source::Tree(dir) => trees.entry(dir.as_str()).or_default().push(at),
-                    Source::Missing(id) => queue.push_back((at, id.clone())),
+                    Source::Missing(id) | Source::Namesake(id) => queue.push_back((at, id.clone())),
                     Source::Uncertain(_) | Source::Unknown(_) => {}
                 }
             }
@@ -471,6 +473,7 @@ impl Graph<'_> {
                 Source::Missing(id) => Some(format!(
                     "its input {id} is deleted, at another site, only partly recorded, or of an unknown version"
                 )),
+                Source::Namesake(path) => Some(format!("one of its inputs may be {path}")),
                 Source::Possible(input) if is_closed(*input) => {
                     Some(format!("it has not recorded whether it was made from {}", self.nodes[*input].name()))
                 }

@@ -7,6 +7,7 @@ mod pathless;
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
@@ -28,6 +29,8 @@ pub(crate) struct Origins {
     pub(crate) policies: InputPolicies,
     /// Loaded for the first input that needs it.
     pub(crate) names: Option<Arc<NameIndex>>,
+    /// Spent so far on searches for namesakes.
+    pub(crate) search_time: Duration,
     /// Warnings about inputs whose policies are not known for certain.
     pub(crate) doubt: Option<String>,
     /// Set while the user can still spell an input differently, unlike one that a run has recorded.

@@ -32,7 +32,7 @@ struct DeepMatch {
 pub(super) async fn add(fs: &Fs, origins: &mut Origins, index: &NameIndex, matching: &mut Matching<'_>) -> Result<()> {
     let input = matching.input;
     let mut best = matching.best;
-    let matches = find(fs, index, matching.location, matching.is_identified).await?;
+    let matches = find(fs, index, matching.location).await?;
     for DeepMatch { volume, ino, length } in matches {
         if local_path(matching.location).is_some() && length < best {
             let governing = volume.governing(fs.cred(), &[ino]).await.at(input)?.pop().flatten();
@@ -66,16 +66,17 @@ pub(super) async fn add(fs: &Fs, origins: &mut Origins, index: &NameIndex, match
         matching.best = matching.best.max(length);
         if !holds_ledger {
             best = best.max(length);
+            matching.best_governed = matching.best_governed.max(length);
         }
     }
     Ok(())
 }
 
 /// Longest first.
-async fn find(fs: &Fs, index: &NameIndex, location: &str, is_release: bool) -> Result<Vec<DeepMatch>> {
+async fn find(fs: &Fs, index: &NameIndex, location: &str) -> Result<Vec<DeepMatch>> {
     // Without an id, the URIs of MLflow and the Hub begin above a ledger.
     let has_id = location.split('/').any(is_id);
-    let may_begin_anywhere = !is_release && (local_path(location).is_some() || is_url(location) || has_id);
+    let may_begin_anywhere = local_path(location).is_some() || is_url(location) || has_id;
 
     let mut found = Vec::new();
     for volume in &index.volumes {

@@ -38,7 +38,7 @@ impl Tracking {
         for location in dataset.location().into_iter().chain(by_name) {
             // Under any other spelling, the release may be a namesake.
             let rest = dataset.release.as_ref().and_then(|id| location.strip_prefix(id.path.as_str()));
-            let is_release = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '@']));
+            let is_release = rest.is_some_and(|rest| rest.starts_with('@'));
             if !is_release {
                 self.add_location(origins, &location).await?;
             }

@@ -4,13 +4,16 @@
 //! and the longest ones of a local path. A shorter one is likely by chance, so the user is asked for the path in the cluster.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::time::{Instant, timeout};
 use weft_client::Flags;
 
 use super::locations::{Reached, paths_of, url_path};
 use super::prefixes::Prefixes;
 use super::{ModelId, Roots, RunId, Tracking, deep_matches};
 use crate::error::{Error, Result, visible};
+use crate::governance::inheritance::governing;
 use crate::governance::inputs::Origins;
 use crate::governance::name_index::NameIndex;
 use crate::path::{components, join};
@@ -18,6 +21,8 @@ use crate::path::{components, join};
 /// The ids of other MLflow servers are random, and so hardly ever begin with the number of an experiment below this.
 const MAX_LIKELY_EXPERIMENT: u32 = 1 << 16;
 const MAX_SUFFIXES: usize = 32;
+/// For all inputs of one call. The servers' scan follows the size of the volumes.
+const MAX_SEARCH_TIME: Duration = Duration::from_secs(30);
 
 /// What a location names under the known roots.
 pub(crate) struct Match {
@@ -33,8 +38,8 @@ pub(super) struct Matching<'a> {
     pub(super) input: &'a str,
     /// The length of the longest match so far.
     pub(super) best: usize,
-    /// It exists under the known roots with its whole name, or ends with a release's whole path.
-    pub(super) is_identified: bool,
+    /// The same among strictly governed data.
+    pub(super) best_governed: usize,
     pub(super) namesakes: Vec<Namesake>,
 }
 
@@ -52,6 +57,21 @@ impl Tracking {
         location: &str,
         resolved: Option<Match>,
     ) -> Result<()> {
+        let started = Instant::now();
+        let left = MAX_SEARCH_TIME.saturating_sub(origins.search_time);
+        let searched = timeout(left, Box::pin(self.search_suffixes(origins, location, resolved))).await;
+        origins.search_time += started.elapsed();
+        if let Ok(result) = searched {
+            return result;
+        }
+
+        // The location itself may hold a secret.
+        let input = suffixes(location).into_iter().next().unwrap_or_else(|| ".".into());
+        origins.add_doubt(format!("the search for governed data named like {input} timed out"));
+        origins.add_unsearched(&self.fs, &input).await
+    }
+
+    async fn search_suffixes(&self, origins: &mut Origins, location: &str, resolved: Option<Match>) -> Result<()> {
         // A run or logged model has no namesake.
         if resolved.as_ref().is_some_and(|known| known.path.split('/').any(is_id)) {
             return Ok(());
@@ -77,16 +97,11 @@ impl Tracking {
 
         let whole = components(input).count();
         let best = resolved.as_ref().map_or(0, |known| known.length);
-        let is_whole = resolved.is_some() && best >= whole;
-        let is_exact = is_local && is_whole;
-        let is_identified = is_whole || (is_local && self.is_in_release(resolved.as_ref()).await?);
-        let mut matching = Matching { location, input, best, is_identified, namesakes: Vec::new() };
+        let best_governed = if self.is_governed(resolved.as_ref()).await? { best } else { 0 };
+        let mut matching = Matching { location, input, best, best_governed, namesakes: Vec::new() };
 
-        let prefixes = if is_url(location) && !is_whole {
-            Box::pin(Prefixes::load(&self.fs, &index)).await?
-        } else {
-            Prefixes::default()
-        };
+        let prefixes =
+            if is_url(location) { Box::pin(Prefixes::load(&self.fs, &index)).await? } else { Prefixes::default() };
 
         let mut found = Vec::new();
         for path in Box::pin(self.match_ids(location)).await? {
@@ -113,7 +128,11 @@ impl Tracking {
             }
 
             matching.best = matching.best.max(length);
-            if is_exact || (is_local && length < matching.best) {
+            if !inherited.is_empty() {
+                matching.best_governed = matching.best_governed.max(length);
+            }
+
+            if is_local && length < matching.best {
                 for each in inherited {
                     matching.namesakes.push(Namesake { name: path.clone(), policy: each.policy });
                 }
@@ -124,8 +143,7 @@ impl Tracking {
             }
         }
 
-        // The servers' scan follows the size of the volumes.
-        if !is_whole && !origins.passes_on_all(&index.policies) {
+        if !origins.passes_on_all(&index.policies) {
             Box::pin(deep_matches::add(&self.fs, origins, &index, &mut matching)).await?;
         }
         if origins.passes_on_all(&index.policies) {
@@ -134,11 +152,10 @@ impl Tracking {
         matching.report(origins, prefixes.is_partial)
     }
 
-    /// One name alone may be that of a mount point.
-    async fn is_in_release(&self, resolved: Option<&Match>) -> Result<bool> {
-        let Some(known) = resolved.filter(|known| known.length > 1) else { return Ok(false) };
-        let attr = visible(self.fs.metadata(&known.path).await.map_err(Error::from))?;
-        Ok(attr.is_some_and(|attr| attr.flags().has(Flags::SEALED)))
+    async fn is_governed(&self, resolved: Option<&Match>) -> Result<bool> {
+        let Some(known) = resolved else { return Ok(false) };
+        let found = visible(governing(&self.fs, &known.path).await)?;
+        Ok(found.is_some_and(|policies| !policies.strict.is_empty()))
     }
 
     /// The runs and logged models whose ids are in a location. Refuses the URI of a missing one with a low number.
@@ -190,16 +207,13 @@ impl Tracking {
 impl Matching<'_> {
     /// Refuses an input that may have a further strict policy, or warns where that is unlikely.
     fn report(&self, origins: &mut Origins, has_unseen_prefixes: bool) -> Result<()> {
-        const REMEDY: &str = "name it by its path in the cluster";
+        const REMEDY: &str = "name it by its path in the cluster (in MLflow, as PATH@VERSION or an S3 URI)";
         let input = self.input;
 
         let namesake = self.namesakes.iter().find(|each| !origins.policies.passes_on(&each.policy));
         if let Some(Namesake { name, policy }) = namesake {
             let why = format!("the input {input} may also be {name}, which is under policy {policy}: {REMEDY}");
-            if !self.is_identified {
-                return origins.add_ambiguity(input, why);
-            }
-            origins.add_doubt(why);
+            return origins.add_ambiguity(input, why);
         }
 
         if self.may_be_any_directory(has_unseen_prefixes) {
@@ -223,13 +237,13 @@ impl Matching<'_> {
         let whole = components(self.input).count();
         let patterns = whole - names.len();
         let is_directory = patterns > 0 || self.location.ends_with('/');
-        if self.is_identified || (!is_directory && names.last().is_some_and(|name| is_file_or_version(name))) {
+        if !is_directory && names.last().is_some_and(|name| is_file_or_version(name)) {
             return false;
         }
 
         if local_path(self.location).is_some() {
             // The name of a mount point says nothing about the directory that it shows.
-            return self.best <= patterns + 1;
+            return self.best_governed <= patterns + 1;
         }
         has_unseen_prefixes && self.location.starts_with("s3") && self.best < whole
     }
@@ -319,7 +333,7 @@ mod tests {
             ("s3://lake/a.csv", 0, true, false),
         ] {
             let input = suffixes(location).remove(0);
-            let matching = Matching { location, input: &input, best, is_identified: false, namesakes: Vec::new() };
+            let matching = Matching { location, input: &input, best, best_governed: best, namesakes: Vec::new() };
             assert_eq!(matching.may_be_any_directory(has_unseen_prefixes), expected, "{location}");
         }
     }

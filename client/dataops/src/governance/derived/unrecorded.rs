@@ -79,6 +79,11 @@ impl Graph<'_> {
         for suffix in suffixes(location) {
             let matches = self.of_suffix(&suffix).await?;
             if let Some(path) = matches.iter().find_map(|source| self.governed_namesake(node, source)) {
+                // Neither a mount nor a bucket has `PATH@REF`.
+                let is_reference = components(&suffix).any(|part| part.find('@').is_some_and(|at| at > 0));
+                if !is_reference && (local_path(location).is_some() || is_url(location)) {
+                    return Ok(vec![Source::Namesake(path)]);
+                }
                 return Ok(vec![Source::Uncertain(format!("perhaps {path}"))]);
             }
         }
@@ -87,7 +92,7 @@ impl Graph<'_> {
         for origin in node.origins() {
             let point =
                 local_path(location).and_then(|path| path.trim_end_matches('/').strip_suffix(origin.path.as_str()));
-            let is_guess = !origin.path.is_empty() && point.is_some_and(|point| components(point).next().is_some());
+            let is_guess = !origin.path.is_empty() && point.is_some();
             if is_guess && origin.versions.is_empty() && node.version().is_none() {
                 return Ok(vec![Source::Uncertain(location.into())]);
             }
