@@ -5,8 +5,8 @@
 
 use weft_core::access::guard::{Judge, Note, ReadFacts, Removals, Target, path_of};
 use weft_core::entry::Cred;
-use weft_core::governance::Right;
 use weft_core::governance::audit::{MAX_BATCH, action};
+use weft_core::governance::{Right, service_account};
 use weft_core::ids::{Epoch, Ino, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::name::Name;
@@ -179,6 +179,11 @@ impl Request<'_> {
 
     pub(super) fn note(&self, group: &Group, note: &Note) {
         if self.user.name.is_empty() {
+            return;
+        }
+
+        // The cluster's own search probes governed directories, and expects to be denied.
+        if self.user.id == service_account::ID && [action::DENIED, action::WOULD_DENY].contains(&note.action) {
             return;
         }
 

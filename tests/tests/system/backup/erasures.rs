@@ -108,6 +108,7 @@ fn erasures_and_inheritance_pass_through_a_mirror_to_its_subscriber() {
     wait_for("the edge's own search", || fails(&there, read_report) && !fails(&there, read_trail));
     there.fails(read_report, "denied");
     assert!(there.run(read_trail).contains("weft.cluster"));
+    assert!(!there.run("weft audit --denied").contains("weft.cluster"));
 
     assert!(is_warned(&there));
     assert!(there.run("weft policy set risk --strict 2>&1").contains("/vague@1"));
