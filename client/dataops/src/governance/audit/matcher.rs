@@ -9,6 +9,7 @@ use weft_core::governance::audit::InodeId;
 
 use super::subject::{Anchor, Subject};
 use super::unnamed::UnnamedReads;
+use super::unplaced::LAST_KNOWN;
 use super::{place, warnings, without_snapshot};
 use crate::error::Result;
 use crate::governance::inspect_all;
@@ -205,7 +206,9 @@ fn read_outside<T>(events: &[(T, Event)], space: SpaceId, dir: InodeId) -> Vec<I
 
 /// Why a read that does not match may still be one of the subject.
 fn doubt_in_space(event: &Event, anchor: &Anchor) -> Option<&'static str> {
-    if inodes_of(event).first().is_some_and(|top| event.path.starts_with(&format!("/#{}", top.ino))) {
+    if event.detail.starts_with(LAST_KNOWN)
+        || inodes_of(event).first().is_some_and(|top| event.path.starts_with(&format!("/#{}", top.ino)))
+    {
         return Some(warnings::UNPLACED);
     }
     if event.path.is_empty() || inodes_of(event).len() < without_snapshot(&event.path).depth() {

@@ -5,6 +5,7 @@ mod matcher;
 mod merge;
 mod subject;
 mod unnamed;
+mod unplaced;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,7 @@ use weft_core::site::NodeStatus;
 pub use self::follow::{Cursor, Followed, Follower};
 use self::matcher::{Doubts, Matcher};
 use self::subject::Subject;
+use self::unplaced::LastPaths;
 use super::time;
 use crate::error::Result;
 use crate::locate::{Outage, Route, VolumePaths, find_paths};
@@ -37,7 +39,8 @@ pub struct Filter {
     /// junction is removed, hidden from the caller, not recorded yet, or may be in a group that is down; their
     /// paths are `VOLUME:/path`.
     pub path: Option<String>,
-    /// Only those that are at most this old, by the cluster's clock.
+    /// Only those that are at most this old, by the cluster's clock. Reads count from the start of that minute,
+    /// since one record stands for a minute's repeats.
     pub since: Option<Duration>,
     /// Only denials, and would-be denials.
     pub denied: bool,
@@ -179,6 +182,7 @@ struct Selector {
     /// `None` until the filter's path is resolved.
     subject: Option<Box<Subject>>,
     doubts: Doubts,
+    last_paths: LastPaths,
 }
 
 impl Selector {
@@ -192,6 +196,7 @@ impl Selector {
             accesses: BTreeMap::new(),
             subject: None,
             doubts: Doubts::default(),
+            last_paths: LastPaths::default(),
         })
     }
 
@@ -211,7 +216,7 @@ impl Selector {
 
     /// At least `limit` selected events of a ring, if it has them, newest first and with their ranks.
     async fn newest(&mut self, fs: &Fs, changes: bool, limit: usize) -> Result<Vec<(u64, Event)>> {
-        let since_ms = self.since_ms(fs).await?;
+        let since_ms = start_of_minute(self.since_ms(fs).await?);
         let mut found = Vec::new();
         let mut before = u64::MAX;
         while before > 0 && found.len() < limit {
@@ -246,8 +251,9 @@ impl Selector {
         if events.iter().any(|(_, event)| event.time_ms >= since_ms && event.is_gap()) {
             self.doubts.warnings.insert(warnings::GAP);
         }
-        events.retain(|(_, event)| event.time_ms >= since_ms && self.filter.admits(event));
+        events.retain(|(_, event)| is_since(event, since_ms) && self.filter.admits(event));
 
+        Box::pin(self.last_paths.place(fs, events.as_mut_slice())).await?;
         Box::pin(self.place_all(fs, &mut events)).await?;
         events.retain(|(_, event)| !self.is_repeat(event));
         // Pages are nearly in order of time, so only the minutes around this one can recur.
@@ -300,6 +306,16 @@ impl Selector {
     }
 }
 
+/// A read stands for its repeats until the end of its minute.
+fn is_since(event: &Event, since_ms: i64) -> bool {
+    let start_ms = if event.action == action::READ { start_of_minute(since_ms) } else { since_ms };
+    event.time_ms >= start_ms
+}
+
+fn start_of_minute(time_ms: i64) -> i64 {
+    time_ms - time_ms % 60_000
+}
+
 fn minute(event: &Event) -> i64 {
     event.time_ms / 60_000
 }
@@ -347,6 +363,14 @@ mod tests {
         let volume = VolumePaths { name: "loans".into(), routes, is_unknown };
         let mut event = Event { volume: VolumeId(2), path: "/pay.csv".into(), ..Event::default() };
         place(&mut event, Some(&volume), Some(&Route::parse(dir))).then_some(event.path)
+    }
+
+    #[test]
+    fn a_range_has_the_reads_that_may_have_been_repeated_in_it() {
+        let event = |action: &str, time_ms: i64| Event { action: action.into(), time_ms, ..Event::default() };
+        assert!(is_since(&event(action::READ, 60_000), 90_000));
+        assert!(!is_since(&event(action::READ, 59_999), 90_000));
+        assert!(!is_since(&event("policy-changed", 60_000), 90_000));
     }
 
     #[test]

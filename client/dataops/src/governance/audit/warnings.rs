@@ -26,4 +26,4 @@ pub(super) const GAP: &str = "a node may have lost records in this time: \
     a search without filters shows when, as audit-gap or audit-dropped";
 pub(super) const NODE_DOWN: &str = "a node is down, and may hold further records: search again when it is back";
 pub(super) const UNPLACED: &str = "some files of this volume were read after their directory was removed, and may \
-    have been here: see the `open` records of this path, and the reads of #INODE in the volume's root";
+    have been here: search the whole volume for `last known path` and #INODE";
