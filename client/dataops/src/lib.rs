@@ -31,6 +31,7 @@ pub mod release;
 pub mod report;
 mod revision_cache;
 pub mod serve;
+pub mod sharing;
 pub mod table;
 mod task;
 pub mod tracking;
