@@ -58,6 +58,7 @@ pub(crate) struct Grpc {
     has_fences: AtomicBool,
     has_guests: AtomicBool,
     origins: Origins,
+    group_gids: Mutex<Vec<u32>>,
 }
 
 struct NodeChannels {
@@ -82,6 +83,7 @@ impl Grpc {
             has_guests,
             process,
             origins,
+            group_gids: Mutex::default(),
         }
     }
 
@@ -209,6 +211,10 @@ fn envelope(call: Call) -> Envelope {
 
 #[async_trait::async_trait]
 impl Servers for Grpc {
+    fn group_gids(&self) -> Vec<u32> {
+        self.group_gids.lock().clone()
+    }
+
     fn is_guarded(&self, space: SpaceId) -> bool {
         self.tickets.lock().is_guarded(space)
     }
@@ -277,6 +283,7 @@ impl Servers for Grpc {
             pb::MapRequest { envelope: Some(envelope(call).to_wire()), have_version: have, have_weights: Some(digest) };
         let reply = answer(addr, wait, self.site(addr)?.map(request)).await?;
         let map = if reply.map.is_empty() { None } else { Some(parse_map(&reply.map)?) };
+        *self.group_gids.lock() = reply.group_gids;
         Ok(MapUpdate { map, weights: reply.weights.map(Into::into) })
     }
 

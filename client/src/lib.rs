@@ -66,6 +66,7 @@ pub mod fleet;
 pub mod fs;
 pub mod fsck;
 pub mod governance;
+pub mod grantees;
 mod grpc;
 pub mod handover;
 pub mod health;

@@ -164,6 +164,10 @@ pub(crate) struct Recalls {
 /// One attempt at the node with the given address. A transport failure or timeout is [`Refusal::Unknown`].
 #[async_trait::async_trait]
 pub(crate) trait Servers: Send + Sync + 'static {
+    /// The gids of the user's groups, as of the last refresh of the map.
+    fn group_gids(&self) -> Vec<u32> {
+        Vec::new()
+    }
     /// Whether a reply has shown that a space is guarded.
     fn is_guarded(&self, _space: SpaceId) -> bool {
         false

@@ -5,6 +5,7 @@ use std::future::Future;
 
 use tonic::transport::Channel;
 use tonic::{Response, Status};
+use weft_core::access::group_gids;
 use weft_core::access::principal::{IdRanges, Principal};
 use weft_core::entry::Cred;
 use weft_core::ids::{PrincipalId, TenantId};
@@ -227,7 +228,9 @@ impl Shared {
     /// The certificate does not allow acting as that uid (EACCES).
     pub(crate) fn speak<'a>(&self, cred: &'a Cred) -> Result<Cow<'a, Cred>> {
         match self.parts.dial.shown().as_deref() {
-            Some(Name::User(user)) => Ok(Cow::Owned(user.principal.speak(cred)?)),
+            Some(Name::User(user)) => {
+                Ok(Cow::Owned(group_gids::assign(user.principal.speak(cred)?, &self.servers.group_gids())))
+            }
             Some(Name::Node(_)) | None => Ok(Cow::Borrowed(cred)),
         }
     }

@@ -14,6 +14,7 @@ mod coherence;
 mod dirs;
 mod erasures;
 mod files;
+mod group_acls;
 mod invalidate;
 mod locks;
 mod names;

@@ -78,10 +78,14 @@ impl State {
             return sized(governing.unwrap_or_default().strict.pop().unwrap_or_default().into(), size);
         }
         let value = place.volume.get_xattr(&self.cred(process), place.ino, parse(name.clone())?).await?;
-        match self.ids {
-            Some(ids) => sized(ids.show_xattr(&name, value), size),
-            None => sized(value, size),
+        let mut value = match self.ids {
+            Some(ids) => ids.show_xattr(&name, value),
+            None => value,
+        };
+        if name == ACCESS_LIST {
+            value = Box::pin(self.with_group_rights(&place.volume, place.ino, value)).await?;
         }
+        sized(value, size)
     }
 
     pub(super) async fn list_xattr(&self, process: Process, node: NodeId, size: u32) -> FsResult<Xattr> {

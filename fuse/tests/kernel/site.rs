@@ -497,6 +497,7 @@ impl site_server::Site for Node {
         let map = self.0.map();
         let newer = map.version > request.into_inner().have_version;
         Ok(Response::new(pb::MapReply {
+            group_gids: Vec::new(),
             map: if newer { codec::encode_sitemap(&map) } else { Bytes::new() },
             weights: None,
         }))

@@ -1,5 +1,6 @@
 //! Keeps a tenant's root from being root in the volumes that all tenants share.
 
+use weft_core::access::group_gids::GROUP_GIDS;
 use weft_core::access::principal::{NOBODY, Principal};
 use weft_core::entry::Cred;
 use weft_core::ids::{ClientId, VolumeId};
@@ -15,7 +16,10 @@ use crate::meta::Group;
 
 fn squash(cred: &mut Cred) {
     if cred.uid == 0 {
-        *cred = Cred { uid: NOBODY, gid: NOBODY, gids: Vec::new(), ..cred.clone() };
+        cred.uid = NOBODY;
+        cred.gid = NOBODY;
+        // The user is still a member of its groups.
+        cred.gids.retain(|gid| GROUP_GIDS.contains(gid));
     }
 }
 

@@ -15,6 +15,7 @@ use weft_core::governance::{
 };
 use weft_core::ids::{NodeId, PrincipalId, SlotId};
 use weft_core::level::FeatureLevel;
+use weft_core::limits::MAX_GIDS;
 use weft_core::refusal::Refusal;
 use weft_core::site::{SiteCommand, access_keys, trust};
 use weft_core::view::{View, ViewError};
@@ -138,6 +139,14 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
     };
     let answer = match ask {
         GovernAsk::Rules => visible_rules(view, caller, now.secs),
+        GovernAsk::FindGrantee { name } => {
+            group.level()?.require(FeatureLevel::REFERENCES)?;
+            governance::grantees::find(view, caller.as_ref(), &name)
+        }
+        GovernAsk::NameGrantees { uids, gids } if uids.len() + gids.len() > MAX_GIDS => {
+            return Err(malformed("too many ids"));
+        }
+        GovernAsk::NameGrantees { uids, gids } => governance::grantees::names(view, caller.as_ref(), &uids, &gids),
         GovernAsk::SearchProgress => search_progress(view, caller.as_ref()),
         GovernAsk::StrictPolicies => visible_strict(view, caller.as_ref()).map(GovernAnswer::StrictPolicies),
         GovernAsk::Uncovered => visible_uncovered(view, caller.as_ref()).map(GovernAnswer::Uncovered),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tonic::{Request, Response, Status};
+use weft_core::access::group_gids::{carried, unresolved};
 use weft_core::codec;
 use weft_core::governance::Rules;
 use weft_core::ids::{
@@ -236,12 +237,13 @@ impl Site for SiteService {
     async fn map(&self, request: Request<pb::MapRequest>) -> Result<Response<pb::MapReply>, Status> {
         let have = request.get_ref().have_version;
         let weights = self.map.other_weights(request.get_ref().have_weights);
+        let group_gids = auth::who(&request).user().map_or_else(Vec::new, |user| carried(&user.principal));
         if have > 0 && self.map.get().version <= have {
             // Most polls end here, before the map is copied for a tenant.
             parse_envelope(request.into_inner().envelope).map_err(|refusal| status::to_status(&refusal))?;
-            return Ok(Response::new(pb::MapReply { weights, ..Default::default() }));
+            return Ok(Response::new(pb::MapReply { weights, group_gids, ..Default::default() }));
         }
-        Ok(Response::new(pb::MapReply { map: newer(&*self.visible_map(request)?, have), weights }))
+        Ok(Response::new(pb::MapReply { map: newer(&*self.visible_map(request)?, have), weights, group_gids }))
     }
 
     async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinReply>, Status> {
@@ -336,7 +338,7 @@ impl Site for SiteService {
             (None, Some(node)) => format!("node {}", node.replica.node),
             (None, None) => String::new(),
         };
-        let principal = who.user().map(|user| admin::principal_to_wire(&user.principal));
+        let principal = who.user().map(|user| admin::principal_to_wire(&unresolved(&user.principal)));
         Ok(Response::new(pb::WhoamiReply { name, site: self.node_state.identity.site.0, principal }))
     }
 

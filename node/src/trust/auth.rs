@@ -14,6 +14,7 @@ use http_body_util::Limited;
 use tonic::body::Body;
 use tonic::{Request, Status};
 use weft_core::access::door::{Need, need};
+use weft_core::access::group_gids;
 use weft_core::entry::Cred;
 use weft_core::ids::{PrincipalId, TenantId};
 use weft_core::limits::MAX_CHUNK;
@@ -148,6 +149,18 @@ impl Authorizer {
         Some(Who::Known(Arc::new(Name::User(UserName { site: user.site, principal }))))
     }
 
+    /// The sender with the gids of its groups, if that changes it. Call it after `authorize`, which compares the user
+    /// with its record.
+    fn with_group_gids(&self, who: &Who) -> Option<Who> {
+        let user = who.user()?;
+        if user.principal.groups.is_empty() && group_gids::carried(&user.principal).is_empty() {
+            return None;
+        }
+
+        let principal = group_gids::resolve(&self.key_store.as_ref()?.rules.get(), &user.principal);
+        Some(Who::Known(Arc::new(Name::User(UserName { site: user.site, principal }))))
+    }
+
     /// The terms on which a user's put is queued, if the cluster has tenants.
     fn upload(&self, who: &Who, request: &http::Request<Body>) -> Option<(Arc<KeyStore>, TenantId, Resource)> {
         let key_store = self.key_store.as_ref().filter(|_| request.uri().path() == "/weft.v1.Chunk/Put")?;
@@ -260,6 +273,9 @@ impl<S> AuthService<S> {
                 return Either::Right(Box::pin(ready(Ok(status::to_status(&refusal).into_http()))));
             }
         };
+        if let Some(who) = self.authorizer.with_group_gids(&peer.who) {
+            request.extensions_mut().insert(Peer { who, from: peer.from });
+        }
         if matches!(peer.who, Who::Nobody(_)) {
             request = request.map(|body| Body::new(Limited::new(body, MAX_UNAUTHENTICATED_BYTES)));
         }

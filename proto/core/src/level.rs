@@ -297,6 +297,7 @@ impl SiteCommand {
                 change:
                     Change::FollowPolicy { .. }
                     | Change::MarkUncovered { .. }
+                    | Change::ReserveGid { .. }
                     | Change::MarkCovered { .. }
                     | Change::DeferSearch { .. }
                     | Change::NoteDoubts { .. }

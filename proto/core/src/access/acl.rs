@@ -37,6 +37,36 @@ pub enum Who {
 pub struct Acl(Vec<(Who, u8)>);
 
 impl Acl {
+    /// The minimal ACL of a mode.
+    pub fn from_mode(mode: u16) -> Acl {
+        Acl(vec![(Who::Owner, 0), (Who::OwningGroup, 0), (Who::Others, 0)]).with_mode(mode)
+    }
+
+    /// The permissions of an entry, less those that the mask withholds.
+    pub fn effective(&self, who: Who) -> Option<u8> {
+        let mask = if is_masked(who) { self.rights(Who::Mask).unwrap_or(7) } else { 7 };
+        Some(self.rights(who)? & mask)
+    }
+
+    /// Sets an entry, or removes a named one, and recomputes the mask. Unlike with `setfacl`, the other entries keep
+    /// their effective permissions.
+    #[must_use]
+    pub fn with_entry(self, who: Who, rights: Option<u8>) -> Acl {
+        let others = self.0.iter().map(|entry| entry.0).filter(|other| *other != who);
+        let mut acl = Acl(others.map(|other| (other, self.effective(other).unwrap_or(0))).collect());
+        if rights.is_some() || !matches!(who, Who::User(_) | Who::Group(_)) {
+            acl.0.push((who, rights.unwrap_or(0) & 7));
+        }
+
+        acl.0.retain(|entry| entry.0 != Who::Mask);
+        if acl.has_named_entries() {
+            let mask = acl.0.iter().filter(|entry| is_masked(entry.0)).fold(0, |mask, entry| mask | entry.1);
+            acl.0.push((Who::Mask, mask));
+        }
+        acl.0.sort_unstable();
+        acl
+    }
+
     /// The uids that it names.
     pub fn users(&self) -> impl Iterator<Item = u32> {
         self.0.iter().filter_map(|(who, _)| if let Who::User(uid) = who { Some(*uid) } else { None })
@@ -149,6 +179,10 @@ impl Acl {
     }
 }
 
+fn is_masked(who: Who) -> bool {
+    matches!(who, Who::User(_) | Who::OwningGroup | Who::Group(_))
+}
+
 fn who(tag: u16, id: u32) -> Option<Who> {
     Some(match tag {
         0x01 => Who::Owner,
@@ -218,6 +252,17 @@ mod tests {
         assert_eq!(base.inherited(0o2666), (0o2644, None), "a minimal ACL is dropped");
         assert_eq!(changed.inherited(0o666).0, 0o640);
         assert!(changed.inherited(0o666).1.is_some());
+    }
+
+    #[test]
+    fn a_new_entry_does_not_unmask_the_others() {
+        let private = Acl::from_mode(0o640).with_entry(Who::User(7), Some(6)).with_mode(0o600);
+        let shared = private.with_entry(Who::Group(9), Some(6));
+        assert!(shared.is_valid());
+
+        let rights = [Who::User(7), Who::OwningGroup, Who::Group(9)].map(|who| shared.effective(who));
+        assert_eq!(rights, [Some(0), Some(0), Some(6)]);
+        assert_eq!(shared.with_entry(Who::Group(9), None).with_entry(Who::User(7), None), Acl::from_mode(0o600));
     }
 
     #[test]

@@ -11,12 +11,13 @@ pub use acl::{Acl, Who};
 pub mod capability;
 pub mod delegation;
 pub mod door;
+pub mod group_gids;
 pub mod guard;
 pub mod principal;
 pub mod ticket;
 
 use crate::entry::Cred;
-use crate::namespace::inode::{Inode, Kind};
+use crate::namespace::inode::{Attr, Inode, Kind};
 use crate::refusal::Refusal;
 
 /// Permission to read a file or list a directory.
@@ -52,6 +53,12 @@ impl<'a> From<&'a Inode> for Object<'a> {
     fn from(inode: &'a Inode) -> Object<'a> {
         let acl = inode.acl.as_ref();
         Object { kind: inode.kind, mode: inode.mode, uid: inode.uid, gid: inode.gid, acl }
+    }
+}
+
+impl<'a> From<&'a Attr> for Object<'a> {
+    fn from(attr: &'a Attr) -> Object<'a> {
+        Object { kind: attr.kind, mode: attr.mode, uid: attr.uid, gid: attr.gid, acl: attr.acl.as_ref() }
     }
 }
 

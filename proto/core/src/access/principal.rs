@@ -7,6 +7,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use super::group_gids;
 pub use crate::deprecated::access_principal::*;
 use crate::entry::Cred;
 use crate::ids::{PrincipalId, TenantId};
@@ -79,11 +80,15 @@ impl Principal {
     /// Groups that the credential does not list are dropped. Unless uid 0 is listed, root is squashed to the user's
     /// [own uid](Principal::own_uid) or else to [`NOBODY`]. Any user may act as [`NOBODY`]. A
     /// [federated](Principal::is_federated) user works on machines that the cluster knows nothing of, so every other
-    /// local uid stands for that user's own.
+    /// local uid stands for that user's own. The [gids of its groups](group_gids::carried) are added.
     ///
     /// # Errors
     /// [`Refusal::NotTrusted`] if the user may not act as that uid.
     pub fn speak(&self, claimed: &Cred) -> Result<Cred, Refusal> {
+        Ok(group_gids::assign(self.map_ids(claimed)?, &group_gids::carried(self)))
+    }
+
+    fn map_ids(&self, claimed: &Cred) -> Result<Cred, Refusal> {
         let gid = if self.gids.contains(claimed.gid) { claimed.gid } else { NOBODY };
         let mut cred = Cred {
             uid: claimed.uid,

@@ -236,7 +236,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_uncovered("name") site_deferred_searches("name") site_doubts("name")
         site_removed() site_key_terms(7) site_account(tenant, "issuer", "subject") unneeded(space, chunk)
         fence(volume) site_promotion(volume) site_slot_swap(space, 7) snapshot_hold(volume, epoch, &[7])
-        site_replaced(volume) site_saved_entry(volume, ino)
+        site_replaced(volume) site_saved_entry(volume, ino) site_group_gid(7)
         name_backfill() directory_name(volume, ino, epoch, Ino(7), &name)
         history_name(volume, ino, epoch, Ino(7), &name)
         junction_name(SlotId(7), volume, epoch, ino, &name)

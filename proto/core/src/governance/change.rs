@@ -48,6 +48,8 @@ pub enum Change {
     SetTenant { name: String, create: bool, update: TenantUpdate },
     /// Deletes a tenant that has no volumes and no users. Cluster administrators only.
     DeleteTenant { name: String },
+    /// Reserves a group's [gid](super::grantees) for good, before an ACL names it. Needs feature level 12.
+    ReserveGid { tenant: TenantId, group: String },
     /// Ends the grants that have run out. Nodes only.
     Expire,
     /// Adds to the audit trail. Nodes only.
@@ -234,6 +236,7 @@ pub(crate) fn apply_from(
             audit::archive::configure(&mut cx, *retention_s, *max_records)?
         }
         Change::DeleteTenant { name } => cx.delete_tenant(name)?,
+        Change::ReserveGid { tenant, group } => super::grantees::reserve(&mut cx, *tenant, group)?,
         Change::Propose(change) => proposals::create(&mut cx, change)?,
         Change::DecideProposal { id, state } => proposals::decide(&mut cx, *id, *state)?,
         Change::ApproveProposal { id } => proposals::approve(&mut cx, *id)?,
@@ -472,6 +475,8 @@ impl Context<'_, '_> {
 
     /// Stores a user whose groups or roles have changed, and makes them override those of its certificates.
     pub(super) fn store_membership(&mut self, user: &User) -> Result<(), Fail> {
+        super::grantees::check_groups(self.out, &user.principal)?;
+
         let Principal { id, name, tenant, groups, roles, .. } = user.principal.clone();
         self.out.put(keys::site_user(id), codec::encode(user));
         self.record(

@@ -18,7 +18,7 @@ use crate::access::guard::{
 };
 use crate::access::principal::Principal;
 use crate::codec::{self, CodecError};
-use crate::ids::{Epoch, Ino, SlotId, SpaceId, VolumeId};
+use crate::ids::{Epoch, Ino, SlotId, SpaceId, TenantId, VolumeId};
 use crate::name::Name;
 use crate::namespace::inode::{Attr, SlotRef};
 use crate::namespace::restrictions::Inherited;
@@ -29,6 +29,10 @@ use crate::namespace::snapshot::PinUsage;
 pub enum GovernAsk {
     /// `Done`, once the running nodes have been sent the new rules.
     Change(Change),
+    /// `Grantee`, or `Done` if the caller sees no such user. Needs feature level 12.
+    FindGrantee { name: String },
+    /// `GranteeNames`, for the ids of one inode. Nodes before feature level 12 lack it.
+    NameGrantees { uids: Vec<u32>, gids: Vec<u32> },
     /// `Rules`: those that the caller may see. Only governors get other users.
     Rules,
     /// `Requests`.
@@ -211,6 +215,10 @@ pub enum GovernAnswer {
     Rules { rules: Rules, caller: Option<Box<Principal>>, users: Vec<Principal> },
     /// By id.
     Requests(Vec<AccessRequest>),
+    /// A user's one uid, if it has only one, and the gids of its groups.
+    Grantee { tenant: TenantId, uid: Option<u32>, gids: Vec<u32>, is_revoked: bool, is_uid_shared: bool },
+    /// In the order of the request.
+    GranteeNames { users: Vec<Option<String>>, groups: Vec<Option<(TenantId, String)>> },
     /// A page, and the position of the one before it.
     Events { events: Vec<Event>, before: u64 },
     /// A page.

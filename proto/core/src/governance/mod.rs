@@ -10,6 +10,7 @@ pub mod doubts;
 pub mod erasures;
 mod expr;
 pub mod fair;
+pub mod grantees;
 pub mod hints;
 pub mod holds;
 pub mod lifts;

@@ -65,6 +65,8 @@ fn site_class(table: u8) -> Option<Class> {
         131 | 132 => Some(Class::Cluster),
         // The policies that need a search for derived data.
         177 => Some(Class::Cluster),
+        // The gids of groups.
+        180 => Some(Class::Cluster),
         // The holders of pins, and the dependents at other sites.
         super::holds::SPACE_HOLDS => Some(Class::Cluster),
         // Tiers and their rules, the directory of sites, and the origins of policies.

@@ -1,7 +1,7 @@
 //! The flags of an inode's extension: seals and ledgers (`docs/internals/releases.md`).
 //!
 //! Invariants:
-//! - A sealed file or symlink never changes, and has one name, in a sealed directory or a ledger.
+//! - A sealed file or symlink changes only in how it is shared, and has one name, in a sealed directory or a ledger.
 //! - A sealed directory counts its entries that are sealed throughout. It is *complete* when that is all of them.
 //! - Any other directory counts the ledgers below it, and cannot be moved while there is one.
 

@@ -112,7 +112,7 @@ impl Tx<'_> {
     }
 
     /// As [`Tx::inode`], but it may be sealed.
-    fn any_inode(&self, ino: Ino) -> Result<Inode, Fail> {
+    pub(crate) fn any_inode(&self, ino: Ino) -> Result<Inode, Fail> {
         let inode = records::inode(&self.out, self.volume, ino)?;
         self.guard(ino, &inode)?;
         Ok(self.with_atime(ino, inode)?)

@@ -430,6 +430,8 @@ fn add_user(
     if live.len() >= MAX_USERS {
         return Err(Refusal::NoSpace { why: format!("the limit of {MAX_USERS} users is reached: revoke some") }.into());
     }
+    crate::governance::grantees::check_groups(out, principal)?;
+
     let id = PrincipalId(record.next_user);
     record.next_user += 1;
     let user = User { principal: Principal { id, ..principal.clone() }, until, revoked: false };

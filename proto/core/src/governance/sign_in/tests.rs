@@ -262,6 +262,24 @@ fn the_provider_alone_decides_and_is_never_the_last_way_in() {
 }
 
 #[test]
+fn two_groups_never_have_one_gid() {
+    // These names have the same hash.
+    let [first, second] = ["team11146", "team45354"];
+    let member = |subject, group: &str| SignIn { groups: vec![group.into()], ..person(subject) };
+    let reserve = |group: &str| Change::ReserveGid { tenant: TenantId(0), group: group.into() };
+
+    let mut cluster = Cluster::new();
+    assert!(cluster.govern(SHARED_GATEWAY, reserve(first)).unwrap_err().contains("no members"));
+    cluster.sign_in(SHARED_GATEWAY, &member("1", first)).unwrap();
+    assert!(cluster.govern(ADMIN, reserve(second)).unwrap_err().contains("another group"));
+
+    // A reservation outlasts the last member.
+    cluster.govern(SHARED_GATEWAY, reserve(first)).unwrap();
+    cluster.sign_in(SHARED_GATEWAY, &member("1", "sales")).unwrap();
+    assert!(cluster.sign_in(SHARED_GATEWAY, &member("1", second)).unwrap_err().contains("another group"));
+}
+
+#[test]
 fn any_local_uid_but_nobody_stands_for_the_person() {
     let user = Cluster::new().sign_in(SHARED_GATEWAY, &SignIn { uid: Some(5000), ..person("1") }).unwrap();
     for (local, expected) in [(0, 5000), (1000, 5000), (5000, 5000), (NOBODY, NOBODY)] {
