@@ -538,7 +538,7 @@ def test_a_score_that_misses_its_model_is_reported(ada, ours, client, experiment
     weft("policy", "create", policy := unique(), "--read", "u:admin", "--write", "u:admin")
     weft("policy", "attach", policy, f"/experiments/{experiment}/models/{model}")
     reply = ada.request("POST", "runs/log-metric", json=score | {"key": "f1"})
-    assert error(reply) == (403, DENIED) and "setfacl" in reply.text
+    assert error(reply) == (403, DENIED) and "weft share" in reply.text
     assert [each.key for each in client.get_logged_model(model).metrics] == ["auc"]
     assert client.get_run(run).data.metrics == {"auc": 0.9, "f1": 0.9}
 

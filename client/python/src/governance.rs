@@ -7,6 +7,7 @@ use weft_client::fs::Fs;
 use weft_client::governance::{RequestState, Right};
 use weft_dataops::catalog::{Catalog, Search};
 use weft_dataops::governance::{access, inbox, lifts, requests};
+use weft_dataops::sharing::{self, Access, Grantee};
 
 use crate::connection::Connection;
 use crate::json;
@@ -52,6 +53,27 @@ impl Governance {
         self.0.run(py, async |fs| {
             let found = access::explain(fs, path, user, if write { Right::Write } else { Right::Read }).await?;
             Ok((found.allowed, found.deciding.reason))
+        })
+    }
+
+    fn sharing(&self, py: Python<'_>, path: &str) -> PyResult<String> {
+        self.0.run(py, async |fs| Ok(json(&sharing::show(fs, path).await?)))
+    }
+
+    /// Returns warnings.
+    fn share(&self, py: Python<'_>, path: &str, grantee: &str, write: bool) -> PyResult<Vec<String>> {
+        let access = if write { Access::Write } else { Access::Read };
+        self.0.run(py, async |fs| {
+            let with = [grantee.parse::<Grantee>()?];
+            Ok(sharing::share(fs, path, &with, access).await?.warnings)
+        })
+    }
+
+    /// Returns warnings.
+    fn unshare(&self, py: Python<'_>, path: &str, grantee: &str) -> PyResult<Vec<String>> {
+        self.0.run(py, async |fs| {
+            let with = [grantee.parse::<Grantee>()?];
+            Ok(sharing::unshare(fs, path, &with).await?.warnings)
         })
     }
 

@@ -44,6 +44,7 @@ mod releases;
 mod repair;
 mod runbook;
 mod runner;
+mod sharing;
 mod sites;
 mod slow_disks;
 mod snapshots;

@@ -9,7 +9,7 @@ const TASKS: [(&str, &[&str]); 8] = [
     ("Get started", &["dev", "login", "logout", "context", "ui"]),
     ("Publish and deploy", &["model", "dataset", "env", "report", "lineage", "watch"]),
     ("Store data", &["stream", "table", "volume", "snapshot"]),
-    ("Work with files", &["ls", "stat", "cat", "put", "get", "cp", "mv", "du", "rm", "mkdir", "restore"]),
+    ("Work with files", &["ls", "stat", "cat", "put", "get", "cp", "mv", "du", "rm", "mkdir", "share", "restore"]),
     ("Mount", &["mount", "unmount", "sync", "warm", "bench"]),
     ("Find and govern", &["catalog", "access", "policy", "audit", "user", "key", "tenant"]),
     ("Operate", &["cluster", "node", "session", "gateway", "backup", "tier", "site", "mirror", "fsck"]),

@@ -13,6 +13,7 @@ mod node;
 mod oidc;
 mod release;
 mod session;
+mod share;
 mod snapshot;
 mod stream;
 mod subscribe;
@@ -53,6 +54,7 @@ pub(crate) use self::release::{
     ReportCommand, ServeArgs,
 };
 pub(crate) use self::session::SessionCommand;
+pub(crate) use self::share::{HandOverArgs, ShareArgs};
 pub(crate) use self::snapshot::{Keep, SnapshotCommand, SnapshotName};
 #[cfg(test)]
 pub(crate) use self::stream::Limit;
@@ -412,6 +414,9 @@ Examples:
     /// Create directories
     #[command(after_help = "Example:\n  weft mkdir -p /data/2026/11")]
     Mkdir(MkdirArgs),
+    /// Share a tree with groups and users, or list its shares
+    #[command(after_help = "Examples:\n  weft share /models/churn --with g:risk --write\n  weft share /models/churn")]
+    Share(ShareArgs),
     /// Check metadata and data for consistency. Read-only, and safe on a running cluster
     ///
     /// Each group's leader recounts its records, and every chunk that a file references must be present on every

@@ -138,6 +138,9 @@ Mounts reload their credential file every two seconds, so replacing it with `mv`
         /// The user name
         name: String,
     },
+    /// Give the files, models and experiments of a leaver to another user
+    #[command(after_help = "Example:\n  weft user hand-over carl --to dora /models /experiments")]
+    HandOver(super::HandOverArgs),
     /// Show the user that your credential identifies
     Whoami,
 }

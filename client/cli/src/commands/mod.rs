@@ -31,6 +31,7 @@ mod release;
 mod replication;
 mod rm;
 mod session;
+mod share;
 mod site;
 mod snapshot;
 mod sso;
@@ -182,6 +183,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Du(args) => until_interrupted(du::run(&connect, args)).await,
         Command::Rm(args) => until_interrupted(rm::run(&connect, args)).await,
         Command::Mkdir(args) => until_interrupted(mkdir::run(&connect, args)).await,
+        Command::Share(args) => until_interrupted(share::run(&connect, args)).await,
         Command::Fsck(args) => until_interrupted(fsck::run(&connect, args)).await,
         Command::Man { dir } => completions::man_pages(&dir),
         // Normally handled before the runtime starts.

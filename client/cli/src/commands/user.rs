@@ -74,6 +74,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: UserCommand, json: bool) -> R
         UserCommand::List => list(to, json).await,
         UserCommand::Revoke { name } => revoke(to, &name, json).await,
         UserCommand::Readmit { name } => readmit(to, &name, json).await,
+        UserCommand::HandOver(args) => Box::pin(super::share::hand_over(to, args, json)).await,
         UserCommand::Whoami => whoami(to, json).await,
     }
 }

@@ -5,6 +5,7 @@ use weft_client::fs::Fs;
 use weft_client::governance::{Decision, Governance, Inspection, Principal, Right, TenantId, governs};
 use weft_client::inheritance::Governing;
 use weft_client::{Attr, Cred, Kind, Volume};
+use weft_core::access::group_gids;
 use weft_core::access::principal::NOBODY;
 use weft_core::access::{EXECUTE, Object, READ, WRITE, verdict};
 
@@ -167,7 +168,7 @@ fn judge(
     }
 
     if !place.ancestry.is_empty() {
-        rules.push(permissions(&place.ancestry, user, right));
+        rules.push(permissions(&place.ancestry, user, &group_gids::of_user(&known.rules, user), right));
     } else if right == Right::Read && rules.iter().all(|rule| rule.allows) {
         let reason = format!("file permissions {} it", if place.readable { "allow" } else { "deny" });
         rules.push(Rule { policy: None, allows: place.readable, reason });
@@ -186,7 +187,7 @@ fn judge(
 }
 
 /// Whether any ids that the user's credential may act as pass the permissions of an inode and the directories above it.
-fn permissions(ancestry: &[Attr], user: &Principal, right: Right) -> Rule {
+fn permissions(ancestry: &[Attr], user: &Principal, memberships: &[u32], right: Right) -> Rule {
     let target = &ancestry[0];
     let wanted =
         if right == Right::Read { READ } else { WRITE } | if target.kind == Kind::Directory { EXECUTE } else { 0 };
@@ -203,7 +204,7 @@ fn permissions(ancestry: &[Attr], user: &Principal, right: Right) -> Rule {
     gids.retain(|gid| user.gids.contains(*gid));
 
     let blocker = |uid, gids: &[u32]| {
-        let cred = Cred { uid, gid: NOBODY, gids: gids.to_vec(), ..Cred::root() };
+        let cred = group_gids::assign(Cred { uid, gid: NOBODY, gids: gids.to_vec(), ..Cred::root() }, memberships);
         ancestry.iter().rev().find(|attr| {
             let Attr { kind, mode, uid, gid, .. } = **attr;
             let mask = if attr.ino == target.ino { wanted } else { EXECUTE };

@@ -462,7 +462,24 @@ async fn initialize(fs: &Fs, path: &str, note: String) -> Result<()> {
     if let (_, Some(skip)) = dir.volume.numbering(dir.found.ino).await.at(path)? {
         record_skip(fs, path, skip.count).await?;
     }
+    if dir.found.default_acl.is_some() {
+        Box::pin(open_dependents(fs, path)).await?;
+    }
     dir.volume.begin_ledger(fs.cred(), dir.found.ino, note).await.at(path).map(drop)
+}
+
+/// Removes the inherited ACLs: a reader's entry would keep it from registering its releases.
+async fn open_dependents(fs: &Fs, path: &str) -> Result<()> {
+    let dir = fs.locate_fenced(join(path, DEPENDENTS)).await?;
+    for acl in ["system.posix_acl_access", "system.posix_acl_default"] {
+        let acl = XattrName::parse(acl).expect("a valid name");
+        match dir.volume.remove_xattr(fs.cred(), dir.found.ino, acl).await {
+            // A colleague has created it, and does this too.
+            Err(weft_client::Error::Refused(Refusal::NotPermitted)) => {}
+            removed => removed.at(path)?,
+        }
+    }
+    Ok(())
 }
 
 /// On the directory of a version: `1`, or `0` if it was published with `--unlisted`.

@@ -1,26 +1,40 @@
-//! Signatures only; the bodies follow. `Grantee` has `FromStr<Err = Error>` and `Display` (`g:NAME`, `u:NAME`).
+//! Shares trees with users and groups, by POSIX ACLs. Policies apply on top.
+//!
+//! A change goes on after an entry that it cannot change, and then fails with a list of those. It can be repeated.
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Grantee { Group(String), User(String) }
+mod grant;
+mod grantee;
+mod hand_over;
+mod remove;
+mod rights;
+mod show;
+mod tree;
 
+pub use grant::share;
+pub use grantee::Grantee;
+pub use hand_over::{HandOver, hand_over};
+pub use remove::unshare;
+use serde::Serialize;
+pub use show::{Share, Sharing, show};
+
+/// What a share allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Access { Read, Write }
+pub enum Access {
+    /// Reading files and listing directories.
+    Read,
+    /// Also changing, creating and removing them.
+    Write,
+}
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct Share { pub with: String, pub write: bool }
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct Sharing { pub path: String, pub owner: String, pub shares: Vec<Share>, pub public: bool, pub may_change: bool }
-
+/// The result of [`share`] or [`unshare`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
-pub struct Report { pub path: String, pub changed: u64, pub warnings: Vec<String> }
-
-// A change that is incomplete is an error. The group is that of the tenant of the path's volume, or else the caller's.
-pub async fn show(fs: &Fs, path: &str) -> Result<Sharing>;
-pub async fn share(fs: &Fs, path: &str, with: &[Grantee], access: Access) -> Result<Report>;
-pub async fn unshare(fs: &Fs, path: &str, with: &[Grantee]) -> Result<Report>;
+pub struct Report {
+    /// Without symlinks.
+    pub path: String,
+    /// The number of files and directories that were changed.
+    pub changed: u64,
+    /// What may still deny the access or, after a removal, still grants it. A front must show these.
+    pub warnings: Vec<String>,
+}

@@ -221,7 +221,7 @@ impl Tracking {
                 let path = self.logged_model_path(model.parse()?);
                 return Err(Error::Denied(format!(
                     "{outcome}: {error}; log them without a model, or ask its owner for write access to {path} \
-                     (`setfacl -R -m u:UID:rwX` on a mount, and in any policy that governs it)"
+                     (`weft share {path} --with u:USER --write`, and in any policy that governs it)"
                 )));
             }
             Err(error) => return Err(error),

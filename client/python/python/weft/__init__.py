@@ -10,7 +10,7 @@
 import fsspec
 
 from weft._native import __version__
-from weft.access import Access, AccessRequest, Explanation
+from weft.access import Access, AccessRequest, Explanation, Sharing
 from weft.catalog import Catalog, CatalogEntry
 from weft.client import Client, connect
 from weft.errors import ConflictError, InvalidError
@@ -32,6 +32,7 @@ __all__ = [
     "Lineage",
     "Release",
     "Releases",
+    "Sharing",
     "Snapshot",
     "Snapshots",
     "Table",

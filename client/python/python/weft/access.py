@@ -1,6 +1,7 @@
-"""Requests for the right to read under a policy."""
+"""Shares, and requests for the right to read under a policy."""
 
 import json
+import warnings
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -44,8 +45,17 @@ class Explanation:
         return self.allowed
 
 
+@dataclass(frozen=True)
+class Sharing:
+    """How a path is shared. `shares` maps `g:GROUP` and `u:USER` to `read` or `write`."""
+
+    owner: str
+    shares: dict[str, str]
+    public: bool
+
+
 class Access:
-    """Your requests, and those that you may decide."""
+    """Shares, your requests, and those that you may decide."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
@@ -57,6 +67,22 @@ class Access:
     def explain(self, path: Path, *, user: str | None = None, write: bool = False) -> Explanation:
         """Whether you may read or write a path. The roles `admin` and `governance` may ask about another `user`."""
         return Explanation(*self._native.explain(self._settings.path(path), user, write))
+
+    def share(self, path: Path, grantee: str, *, write: bool = False) -> None:
+        """Shares a tree with `g:GROUP` or `u:USER`. Warns of what may still deny the access."""
+        for warning in self._native.share(self._settings.path(path), grantee, write):
+            warnings.warn(warning, stacklevel=2)
+
+    def unshare(self, path: Path, grantee: str) -> None:
+        """Ends a share, or closes a tree to `others`. Warns of what still grants access."""
+        for warning in self._native.unshare(self._settings.path(path), grantee):
+            warnings.warn(warning, stacklevel=2)
+
+    def sharing(self, path: Path) -> Sharing:
+        """The owner and the shares of a path."""
+        found = json.loads(self._native.sharing(self._settings.path(path)))
+        shares = {each["with"]: "write" if each["write"] else "read" for each in found["shares"]}
+        return Sharing(found["owner"], shares, found["public"])
 
     def request(self, path: Path, reason: str, *, duration: timedelta = timedelta(days=30)) -> AccessRequest:
         """Asks to read a path. If several policies deny that, each gets a request, and `requests` lists the others."""

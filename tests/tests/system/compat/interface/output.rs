@@ -183,6 +183,11 @@ fn users(survey: &mut Survey, shell: &Shell) {
     let key = shell.json("weft key create --json");
     survey.run(shell, "key revoke", key["access_key"].as_str().unwrap());
     survey.run(shell, "user revoke", "alice");
+
+    shell.run("weft user add leaver; weft user add heir; weft mkdir /data/team");
+    survey.run(shell, "share", "/data/team --with g:risk");
+    survey.run(shell, "share", "/data/team");
+    survey.run(shell, "user hand-over", "leaver --to heir /data/team");
 }
 
 fn releases(survey: &mut Survey, shell: &Shell) {

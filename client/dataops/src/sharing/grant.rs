@@ -1,0 +1,132 @@
+//! Adds ACL entries to a tree.
+
+use weft_client::fs::Fs;
+use weft_client::{Attr, Cred, Kind};
+use weft_core::access::{EXECUTE, Object, STICKY, Who, verdict};
+
+use super::grantee::{Resolver, Subject};
+use super::rights::{Acls, is_open_to_all};
+use super::tree::{Node, Sample, Walk};
+use super::{Access, Grantee, Report};
+use crate::error::{Error, Result};
+
+/// Gives exactly this access to a tree, and to what is created in it later. Needs feature level 12.
+pub async fn share(fs: &Fs, path: &str, with: &[Grantee], access: Access) -> Result<Report> {
+    let top = Box::pin(Node::open(fs, path)).await?;
+    let resolver = Box::pin(Resolver::new(fs, top.inode.volume.info().tenant)).await?;
+    let mut subjects = Vec::new();
+    for grantee in with {
+        subjects.push(Box::pin(resolver.for_grant(grantee)).await?);
+    }
+
+    let caller = fs.client().effective_cred(fs.cred())?.uid;
+    let grant = Grant { top, subjects, access, caller };
+    Box::pin(grant.run(fs)).await
+}
+
+struct Grant {
+    top: Node,
+    subjects: Vec<Subject>,
+    access: Access,
+    caller: u32,
+}
+
+impl Grant {
+    async fn run(&self, fs: &Fs) -> Result<Report> {
+        let path = self.top.shown();
+        let mut warnings = self.obstacles(fs).await?;
+        let is_top_changed = self.top.store_top(fs, self.acls(&self.top)).await?;
+
+        let mut walk = Walk::below(fs, &self.top);
+        let mut left_out = Sample::default();
+        while let Some(node) = walk.next_node().await? {
+            let attr = &node.inode.found;
+            let acls = self.acls(&node);
+            // Every reader of a release registers in its `.dependents`, which must stay open to all.
+            let is_registry = node.path.ends_with(".dependents") && attr.mode == 0o1777 && attr.acl.is_none();
+            if attr.kind == Kind::Symlink || is_registry {
+                continue;
+            }
+            if let Some(why) = self.exclusion(&node, &acls) {
+                left_out.add(format!("{}: {why}", node.shown()));
+                walk.skip(&node);
+                continue;
+            }
+
+            match node.store(fs, acls).await {
+                Err(error)
+                    if error.is_unwritable() && is_open_to_all(attr, self.access_at(&node)) && !self.is_named(attr) => {
+                }
+                result => walk.note(result)?,
+            }
+        }
+
+        if let Some(list) = walk.failures.describe("These entries are unchanged") {
+            return Err(Error::Denied(format!(
+                "{path} is shared only in part: let an administrator, or the owners of the rest, repeat this. {list}"
+            )));
+        }
+        warnings.extend(left_out.describe("these are left out, and can be shared by their own paths"));
+        Ok(Report { path, changed: walk.changed + u64::from(is_top_changed), warnings })
+    }
+
+    /// A writer of the Kafka gateways' state could announce a gateway of its own, and collect its colleagues' keys.
+    fn access_at(&self, node: &Node) -> Access {
+        if node.path.iter().any(|name| name == ".@kafka" || name == ".kafka") { Access::Read } else { self.access }
+    }
+
+    fn acls(&self, node: &Node) -> Acls {
+        let attr = &node.inode.found;
+        let access = self.access_at(node);
+        let owner = self.top.inode.found.uid;
+        self.subjects.iter().fold(Acls::of(attr), |acls, subject| acls.grant(attr, subject.who, access, owner))
+    }
+
+    fn is_named(&self, attr: &Attr) -> bool {
+        let acl = Acls::of(attr).access;
+        self.subjects.iter().any(|subject| acl.effective(subject.who).is_some())
+    }
+
+    /// Why an entry is not part of what the caller means to share.
+    fn exclusion(&self, node: &Node, new: &Acls) -> Option<&'static str> {
+        let attr = &node.inode.found;
+        if node.inode.volume.info().tenant != self.top.inode.volume.info().tenant {
+            return Some("it is a volume of another tenant");
+        }
+        if [self.caller, self.top.inode.found.uid].contains(&attr.uid) || *new == Acls::of(attr) {
+            return None;
+        }
+
+        if attr.acl.is_some() && attr.mode & 0o077 == 0 {
+            Some("its owner has made it private")
+        } else if attr.kind != Kind::Directory && attr.nlink > 1 && !self.is_named(attr) {
+            Some("it is another user's, and may have hard links outside the tree")
+        } else {
+            None
+        }
+    }
+
+    /// The directories above are not opened: that would expose their other entries.
+    async fn obstacles(&self, fs: &Fs) -> Result<Vec<String>> {
+        let mut found = Vec::new();
+        for dir in self.top.path.ancestors().skip(1) {
+            let attr = fs.metadata(dir).await?;
+            for subject in &self.subjects {
+                // No inode has the id `u32::MAX`.
+                let uid = if let Who::User(uid) = subject.who { uid } else { u32::MAX };
+                let cred = Cred { uid, gid: u32::MAX, gids: subject.gids.clone(), ..Cred::default() };
+                if !verdict(&cred, Object::from(&attr), EXECUTE).is_allowed() {
+                    let name = &subject.name;
+                    let dir = dir.display();
+                    found.push(format!("{name} cannot reach it through {dir}: `weft share {dir} --with {name}`"));
+                }
+            }
+        }
+
+        if self.access == Access::Write && self.top.inode.found.mode & STICKY != 0 {
+            let path = self.top.shown();
+            found.push(format!("{path} is sticky: only their owners remove or replace the entries directly in it"));
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,136 @@
+//! Gives the files of a leaver to another user.
+//!
+//! A sealed version keeps its owner, which identifies its pins. The successor gets the right to read it.
+
+use serde::Serialize;
+use weft_client::fs::Fs;
+use weft_client::governance::TenantId;
+use weft_client::{Kind, SetAttr};
+use weft_core::access::Who;
+use weft_core::access::principal::OWN_UIDS;
+
+use super::Access;
+use super::grantee::{check_tenant, find_live_user, find_user, own_uid};
+use super::rights::{Acls, is_sealed};
+use super::tree::{Node, Walk};
+use crate::error::{At, Error, Result};
+
+/// The result of [`hand_over`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct HandOver {
+    /// The topmost of the leaver's paths.
+    pub paths: Vec<String>,
+    /// The number of files and directories.
+    pub changed: u64,
+    /// Whether they were only counted.
+    pub dry_run: bool,
+    /// What is left to do.
+    pub warnings: Vec<String>,
+}
+
+/// Hands over what `leaver` owns in these trees, and its ACL entries within its own directories. `fs` must act as root.
+pub async fn hand_over(fs: &Fs, leaver: &str, successor: &str, paths: &[String], dry_run: bool) -> Result<HandOver> {
+    if fs.client().effective_cred(fs.cred())?.uid != 0 {
+        return Err(Error::Denied("only an administrator whose credential may act as uid 0 changes owners".into()));
+    }
+    if leaver == successor {
+        return Err(Error::Invalid("the leaver and the successor are the same user".into()));
+    }
+
+    let old = Box::pin(find_user(fs, leaver)).await?;
+    let new = Box::pin(find_live_user(fs, successor)).await?;
+    let transfer =
+        Transfer { fs, from: own_uid(leaver, &old)?, to: own_uid(successor, &new)?, tenant: new.tenant, dry_run };
+    let mut tops = Vec::new();
+    for path in paths {
+        tops.push(Box::pin(Node::open(fs, path)).await?);
+    }
+
+    let mut report = HandOver { dry_run, ..HandOver::default() };
+    let mut failures = Vec::new();
+    for top in tops {
+        failures.extend(Box::pin(transfer.tree(top, &mut report)).await?);
+    }
+    if !failures.is_empty() {
+        return Err(Error::Denied(format!(
+            "the hand-over covers only {} entries: remove these obstacles or name other paths, and repeat it. {}",
+            report.changed,
+            failures.join("\n")
+        )));
+    }
+
+    if !old.is_revoked {
+        report.warnings.push(format!("{leaver} keeps its groups and shares until `weft user revoke {leaver}`"));
+    }
+    Ok(report)
+}
+
+struct Transfer<'a> {
+    fs: &'a Fs,
+    from: u32,
+    to: u32,
+    /// The successor's.
+    tenant: TenantId,
+    dry_run: bool,
+}
+
+impl Transfer<'_> {
+    /// Returns the list of failures, if there are any.
+    async fn tree(&self, top: Node, report: &mut HandOver) -> Result<Option<String>> {
+        let mut walk = Walk::below(self.fs, &top);
+        // The topmost owned entry changes after its contents, so that a repetition finds the ACL entries below it.
+        let mut owned: Option<Node> = None;
+        let mut next = Some(top);
+        loop {
+            let left = owned.take_if(|dir| next.as_ref().is_none_or(|node| !node.path.starts_with(&dir.path)));
+            if let Some(dir) = left {
+                let result = self.change(&dir).await;
+                if matches!(result, Ok(true)) {
+                    report.paths.push(dir.shown());
+                }
+                walk.note(result)?;
+            }
+
+            let Some(node) = next else { break };
+            if owned.is_some() {
+                let result = self.change(&node).await;
+                walk.note(result)?;
+            } else if node.inode.found.uid == self.from {
+                owned = Some(node);
+            }
+            next = walk.next_node().await?;
+        }
+
+        report.changed += walk.changed;
+        Ok(walk.failures.describe("These entries could not be listed or changed"))
+    }
+
+    async fn change(&self, node: &Node) -> Result<bool> {
+        let attr = &node.inode.found;
+        let is_owned = attr.uid == self.from;
+        let mut acls = Acls::of(attr).transfer(Who::User(self.from), Who::User(self.to));
+        if is_owned && is_sealed(attr) && attr.kind != Kind::Symlink {
+            acls = acls.grant(attr, Who::User(self.to), Access::Read, self.to);
+        }
+
+        let changes_owner = is_owned && !is_sealed(attr);
+        if !changes_owner && acls == Acls::of(attr) {
+            return Ok(false);
+        }
+        check_tenant(&format!("{}: the successor", node.shown()), self.tenant, node.inode.volume.info().tenant)?;
+        if self.dry_run {
+            return Ok(true);
+        }
+
+        node.store(self.fs, acls).await?;
+        if changes_owner {
+            // The cluster gives a user the same number as uid and gid.
+            let has_personal_group =
+                attr.gid == self.from && OWN_UIDS.contains(&self.from) && OWN_UIDS.contains(&self.to);
+            let set = SetAttr { uid: Some(self.to), gid: has_personal_group.then_some(self.to), ..SetAttr::default() };
+            Box::pin(node.inode.volume.setattr(self.fs.cred(), attr.ino, set)).await.at(&node.path)?;
+        }
+        Ok(true)
+    }
+}

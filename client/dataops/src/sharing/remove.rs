@@ -1,0 +1,116 @@
+//! Removes ACL entries from a tree, and reports the access that remains.
+
+use std::collections::BTreeMap;
+
+use weft_client::fs::Fs;
+use weft_client::{Attr, Kind, Volume};
+use weft_core::access::Who;
+
+use super::grantee::{Resolver, Subject};
+use super::rights::Acls;
+use super::tree::{Node, Sample, Walk};
+use super::{Grantee, Report, show};
+use crate::error::{Error, Result};
+
+/// Ends shares of a tree. The warnings say what still grants access. [`Grantee::Others`] are removed only at the top,
+/// which closes the way to the rest.
+pub async fn unshare(fs: &Fs, path: &str, with: &[Grantee]) -> Result<Report> {
+    let top = Box::pin(Node::open(fs, path)).await?;
+    let resolver = Box::pin(Resolver::new(fs, top.inode.volume.info().tenant)).await?;
+    let mut subjects = Vec::new();
+    for grantee in with {
+        subjects.push(Box::pin(resolver.for_removal(grantee)).await?);
+    }
+    Box::pin(remove(fs, &top, subjects)).await
+}
+
+async fn remove(fs: &Fs, top: &Node, mut subjects: Vec<Subject>) -> Result<Report> {
+    let path = top.shown();
+    let remaining = without(&top.inode.found, &subjects);
+    let is_closed = remaining.access.mode() & 0o077 == 0;
+    let is_top_changed = top.store_top(fs, remaining).await?;
+    subjects.retain(|subject| subject.who != Who::Others);
+
+    let mut walk = Walk::below(fs, top);
+    let mut volumes = BTreeMap::from([(top.inode.volume.id(), top.inode.volume.clone())]);
+    let mut kept = Sample::default();
+    note_other_rights(top, &subjects, &mut kept);
+    while let Some(node) = walk.next_node().await? {
+        if node.inode.found.kind == Kind::Symlink {
+            continue;
+        }
+        if !is_closed {
+            note_other_rights(&node, &subjects, &mut kept);
+        }
+
+        volumes.entry(node.inode.volume.id()).or_insert_with(|| node.inode.volume.clone());
+        let result = node.store(fs, without(&node.inode.found, &subjects)).await;
+        walk.note(result)?;
+    }
+
+    let mut warnings = open_ways(fs, &path).await?;
+    warnings.extend(kept.describe("access remains by other rights"));
+    for volume in volumes.values() {
+        warnings.extend(snapshot_warning(fs, volume).await?);
+    }
+
+    let heading = "these may still grant access, until an administrator or their owners repeat this";
+    if !subjects.is_empty()
+        && let Some(list) = walk.failures.describe(heading)
+    {
+        // A nested volume can be reached by its name.
+        if !is_closed || volumes.len() > 1 {
+            warnings.insert(0, format!("the share of {path} is removed only in part: {list}"));
+            return Err(Error::Denied(warnings.join("\n")));
+        }
+        warnings.push(format!("{path} is closed, but if it is shared again, {list}"));
+    }
+    Ok(Report { path, changed: walk.changed + u64::from(is_top_changed), warnings })
+}
+
+fn without(attr: &Attr, subjects: &[Subject]) -> Acls {
+    subjects.iter().fold(Acls::of(attr), |acls, subject| acls.remove(subject.who))
+}
+
+fn note_other_rights(node: &Node, subjects: &[Subject], kept: &mut Sample) {
+    let attr = &node.inode.found;
+    let acl = without(attr, subjects).access;
+    for subject in subjects {
+        if [Who::User(attr.uid), Who::Group(attr.gid)].contains(&subject.who) {
+            kept.add(format!("{} owns {}", subject.name, node.shown()));
+        } else if subject.gids.iter().any(|gid| acl.effective(Who::Group(*gid)).unwrap_or(0) != 0) {
+            kept.add(format!("{} is shared with a group of {}", node.shown(), subject.name));
+        }
+    }
+}
+
+/// The ways through the top that remain.
+async fn open_ways(fs: &Fs, path: &str) -> Result<Vec<String>> {
+    let sharing = Box::pin(show(fs, path)).await?;
+    let attr = fs.metadata(path).await?;
+    let remedy = format!("`weft share {path} --with others --remove` ends that");
+
+    let mut ways = Vec::new();
+    if sharing.public {
+        ways.push(format!("{path} is still open to everyone, and authors keep the files that they own: {remedy}"));
+    } else if Acls::of(&attr).access.effective(Who::OwningGroup) != Some(0) {
+        ways.push(format!("{path} is still open to its owning group, gid {}: {remedy}", attr.gid));
+    }
+
+    let names: Vec<&str> = sharing.shares.iter().map(|share| share.with.as_str()).collect();
+    if !names.is_empty() {
+        ways.push(format!("{path} is still shared with {}", names.join(", ")));
+    }
+    Ok(ways)
+}
+
+async fn snapshot_warning(fs: &Fs, volume: &Volume) -> Result<Option<String>> {
+    match Box::pin(volume.snapshots(fs.cred())).await.map_err(Error::from) {
+        Ok(snapshots) if snapshots.is_empty() => Ok(None),
+        Err(error) if !error.is_denied() => Err(error),
+        _ => Ok(Some(format!(
+            "snapshots and clones of volume {} still grant the earlier access: delete them, or attach a policy",
+            volume.info().name
+        ))),
+    }
+}

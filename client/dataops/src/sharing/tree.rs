@@ -1,0 +1,181 @@
+//! Walks a tree to change it, and collects the entries that fail.
+
+use std::path::{Path, PathBuf};
+
+use futures::StreamExt;
+use weft_client::fs::{Entries, Fs};
+use weft_client::releases::MANIFEST;
+use weft_client::{Flags, Kind, Refusal, Resolved, XattrMode, XattrName};
+use weft_core::access::Acl;
+use weft_core::limits::MAX_ACL;
+
+use super::rights::{Acls, is_sealed};
+use crate::error::{At, Error, Result};
+use crate::path::{canonicalize, normalize};
+
+/// The most entries that a message names.
+const MAX_LISTED: usize = 20;
+
+/// An inode and its path.
+#[derive(Clone)]
+pub(super) struct Node {
+    pub(super) path: PathBuf,
+    pub(super) inode: Resolved,
+}
+
+impl Node {
+    /// Follows symlinks.
+    pub(super) async fn open(fs: &Fs, path: &str) -> Result<Node> {
+        let path = Box::pin(canonicalize(fs, &normalize(path)?)).await?;
+        let inode = fs.locate_fenced(&path).await?;
+        Ok(Node { path: path.into(), inode })
+    }
+
+    pub(super) fn shown(&self) -> String {
+        self.path.display().to_string()
+    }
+
+    /// Stores the ACLs that differ, and returns whether any did.
+    pub(super) async fn store(&self, fs: &Fs, new: Acls) -> Result<bool> {
+        let old = Acls::of(&self.inode.found);
+        if new.access != old.access {
+            self.set(fs, "system.posix_acl_access", &new.access).await?;
+        }
+        if new.default != old.default
+            && let Some(default) = &new.default
+        {
+            self.set(fs, "system.posix_acl_default", default).await?;
+        }
+        Ok(new != old)
+    }
+
+    /// As [`Node::store`], for the path that the user gave.
+    pub(super) async fn store_top(&self, fs: &Fs, new: Acls) -> Result<bool> {
+        self.store(fs, new).await.map_err(|error| {
+            if error.refusal() != Some(&Refusal::NotPermitted) {
+                return error;
+            }
+            Error::Denied(format!("only its owner or an administrator changes how {} is shared", self.shown()))
+        })
+    }
+
+    /// The path of its manifest, if it may be the top of a version.
+    fn manifest(&self) -> Option<PathBuf> {
+        let attr = &self.inode.found;
+        let is_version = attr.kind == Kind::Directory && is_sealed(attr) && !attr.flags().has(Flags::COUNTED);
+        is_version.then(|| self.path.join(MANIFEST))
+    }
+
+    async fn set(&self, fs: &Fs, name: &'static str, acl: &Acl) -> Result<()> {
+        let value = acl.to_value();
+        if Acl::parse(&value).is_none() {
+            let why = format!("{}: an ACL has at most {MAX_ACL} entries: share with groups", self.shown());
+            return Err(Error::Invalid(why));
+        }
+
+        let name = XattrName::parse(name).map_err(weft_client::Error::from)?;
+        let set = self.inode.volume.set_xattr(fs.cred(), self.inode.found.ino, name, value, XattrMode::Set);
+        Box::pin(set).await.at(&self.path)
+    }
+}
+
+/// Counts items, and keeps the first few for a message.
+#[derive(Default)]
+pub(super) struct Sample {
+    count: usize,
+    first: Vec<String>,
+}
+
+impl Sample {
+    pub(super) fn add(&mut self, item: String) {
+        self.count += 1;
+        if self.first.len() < MAX_LISTED {
+            self.first.push(item);
+        }
+    }
+
+    /// `None` if there are no items.
+    pub(super) fn describe(&self, heading: &str) -> Option<String> {
+        if self.count == 0 {
+            return None;
+        }
+        Some(format!("{heading} ({} in all):\n  {}", self.count, self.first.join("\n  ")))
+    }
+}
+
+/// The entries below a node, in nested volumes too. Symlinks are not followed.
+///
+/// A directory is listed after the caller has changed it, so a new entry is listed or inherits the change.
+pub(super) struct Walk {
+    fs: Fs,
+    entries: Entries,
+    /// The manifest of the last node, which listings leave out.
+    manifest: Option<PathBuf>,
+    skipped: Option<PathBuf>,
+    pub(super) changed: u64,
+    pub(super) failures: Sample,
+}
+
+impl Walk {
+    pub(super) fn below(fs: &Fs, top: &Node) -> Walk {
+        let entries: Entries = match top.inode.found.kind {
+            Kind::Directory => fs.walk(top.path.clone()),
+            _ => futures::stream::empty().boxed(),
+        };
+        Walk {
+            fs: fs.clone(),
+            entries,
+            manifest: top.manifest(),
+            skipped: None,
+            changed: 0,
+            failures: Sample::default(),
+        }
+    }
+
+    pub(super) async fn next_node(&mut self) -> Result<Option<Node>> {
+        if let Some(path) = self.manifest.take() {
+            let found = Box::pin(self.fs.locate_symlink(path.clone())).await;
+            match found {
+                Ok(inode) => return Ok(Some(Node { path, inode })),
+                Err(error) => self.note(Err(error.into()))?,
+            }
+        }
+
+        while let Some(entry) = self.entries.next().await {
+            let node = match entry {
+                Ok(entry) => Box::pin(entry.locate()).await.map(|inode| Node { path: entry.path().into(), inode }),
+                Err(error) => Err(error),
+            };
+            match node {
+                Ok(node) if !self.is_skipped(&node.path) => {
+                    self.manifest = node.manifest();
+                    return Ok(Some(node));
+                }
+                Err(error) if !self.is_skipped(&error.path) => self.note(Err(error.into()))?,
+                _ => {}
+            }
+        }
+        Ok(None)
+    }
+
+    /// Leaves out the entries below the last node.
+    pub(super) fn skip(&mut self, node: &Node) {
+        self.skipped = Some(node.path.clone());
+        self.manifest = None;
+    }
+
+    /// Counts the result of one change. An outage ends the walk.
+    pub(super) fn note(&mut self, result: Result<bool>) -> Result<()> {
+        match result {
+            Ok(is_changed) => self.changed += u64::from(is_changed),
+            Err(error) if error.is_absent() => {}
+            Err(error) if error.is_transient() => return Err(error),
+            Err(error) => self.failures.add(error.to_string()),
+        }
+        Ok(())
+    }
+
+    fn is_skipped(&self, path: &Path) -> bool {
+        self.skipped.as_ref().is_some_and(|dir| path.starts_with(dir))
+    }
+}
