@@ -43,7 +43,7 @@ pub struct KeyDetails {
     pub last_used: Option<i64>,
     /// Whether it is a session of the console. No list shows those.
     pub is_session: bool,
-    /// The latest expiry for keys that are made with this one: its own or, for a session, that of the key behind it.
+    /// The default expiry of keys that are made with this one: its own or, for a session, that of the key behind it.
     pub sign_in_ends: Option<i64>,
     /// The key with which it was obtained. Revoking that one revokes this one too.
     pub parent: Option<String>,
@@ -78,8 +78,8 @@ impl Client {
         first(self.call_keys(cred.clone(), Ask::Create(user.unwrap_or_default().into())).await?.keys)
     }
 
-    /// As [`Client::create_access_key`], with a label or an expiry. The key of a user of an identity provider always
-    /// expires, with that user's latest sign-in at the latest.
+    /// As [`Client::create_access_key`], with a label or an expiry. The key of a user of an identity provider works
+    /// only while that user is signed in. Without a lifetime, it expires with the latest sign-in.
     ///
     /// # Errors
     /// As [`Client::create_access_key`].
@@ -105,7 +105,7 @@ impl Client {
         Ok(reply.keys.into_iter().map(|key| parse_details(key).0).collect())
     }
 
-    /// The caller's keys or, for an administrator, those of all its users.
+    /// The keys of the caller and its groups' service users or, for an administrator, those of all its users.
     ///
     /// # Errors
     /// No node replied within the deadline.
@@ -164,10 +164,15 @@ impl Client {
 
     /// For the requests of [`FeatureLevel::SIGN_IN`], which an older node takes for empty ones.
     pub(crate) async fn call_newer_keys(&self, cred: Cred, ask: Ask) -> Result<pb::KeysReply> {
+        self.call_keys_of(FeatureLevel::SIGN_IN, cred, ask).await
+    }
+
+    /// As [`Client::call_newer_keys`], for the requests of any level.
+    pub(crate) async fn call_keys_of(&self, needed: FeatureLevel, cred: Cred, ask: Ask) -> Result<pb::KeysReply> {
         let reply = self.call_keys(cred, ask).await;
         if matches!(&reply, Err(Error::Refused(Refusal::Invalid { .. }))) {
             let reports = self.node_reports(&self.cluster_map()).await;
-            crate::cluster_level(&reports).map_or(Ok(()), |level| level.require(FeatureLevel::SIGN_IN))?;
+            crate::cluster_level(&reports).map_or(Ok(()), |level| level.require(needed))?;
         }
         reply
     }

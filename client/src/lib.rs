@@ -94,6 +94,7 @@ pub mod releases;
 mod replication;
 mod retry;
 mod servers;
+pub mod service_users;
 mod session;
 pub mod sessions;
 pub mod sign_in;

@@ -19,7 +19,7 @@ use crate::trust::{KeyType, User, parse_user};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Account {
-    /// The provider's URL.
+    /// The provider's URL, followed by `#CLAIM` if the subject is from another claim than `sub`.
     pub issuer: String,
     /// The person's id at the provider.
     pub subject: String,
@@ -87,6 +87,14 @@ impl Client {
         Ok((parse_user(user)?, Certificate { own: certificate.own.to_vec(), authorities, until: certificate.until }))
     }
 
+    /// For a gateway that has refused a person: ends their credentials, sessions and keys. They may sign in again.
+    ///
+    /// # Errors
+    /// The caller lacks the role `gateway`, or the cluster is below [`crate::FeatureLevel::REFERENCES`].
+    pub async fn refuse_sign_in(&self, issuer: &str, subject: &str) -> Result<()> {
+        self.govern(Change::RefuseSignIn { issuer: issuer.into(), subject: subject.into() }).await
+    }
+
     /// As [`Client::users`], with the account of each person's latest user.
     ///
     /// # Errors
@@ -110,7 +118,7 @@ impl Client {
         self.govern(Change::Readmit { name: name.into() }).await
     }
 
-    /// The uid and gid that this client acts as, if its credential comes from a sign-in with an identity provider.
+    /// The uid and gid that this client acts as, if its credential comes from a sign-in or is a service user's.
     pub fn federated_ids(&self) -> Option<(u32, u32)> {
         match self.shared.parts.dial.shown().as_deref() {
             Some(Name::User(user)) => user.principal.federated_ids(),

@@ -69,6 +69,7 @@ impl From<weft_oidc::Error> for Error {
     fn from(error: weft_oidc::Error) -> Error {
         match error {
             weft_oidc::Error::Denied(_) | weft_oidc::Error::Token(_) => Error::new(StatusCode::FORBIDDEN, error),
+            weft_oidc::Error::NotAdmitted { .. } => Error::new(StatusCode::FORBIDDEN, error),
             weft_oidc::Error::NoDeviceFlow(_) => Error::new(StatusCode::NOT_IMPLEMENTED, error),
             weft_oidc::Error::Unavailable { .. } => {
                 Error::new(StatusCode::BAD_GATEWAY, format!("the identity provider's {error}"))

@@ -77,7 +77,8 @@ pub(crate) async fn finish(State(app): State<App>, headers: HeaderMap, Query(cal
     }
 
     let finish = async {
-        let person = provider(&app)?.finish(&attempt, callback).await?;
+        let verified = provider(&app)?.finish(&attempt, callback).await;
+        let person = end_access_if_refused(&app, verified).await?;
         let (session, secret) = in_time(app.own.client().sign_in_for_session(person)).await?;
         Ok(stored_id(&session.key.id, &secret))
     };
@@ -138,7 +139,7 @@ pub(crate) async fn poll_login(
             None => provider.poll_device(&poll.device_code).await,
         };
 
-        let person = match polled? {
+        let person = match end_access_if_refused(&app, polled).await? {
             DevicePoll::Done(person) => person,
             DevicePoll::SlowDown => return Ok(Progress::SlowDown),
             _ => return Ok(Progress::Pending),
@@ -153,6 +154,27 @@ pub(crate) async fn poll_login(
         Ok(Progress::Done(Box::new(admission)))
     };
     json(poll.await)
+}
+
+/// It runs in a task, so that the person cannot keep their access by hanging up.
+async fn end_access_if_refused<T>(app: &Console, verified: weft_oidc::Result<T>) -> Result<T> {
+    let error = match verified {
+        Ok(person) => return Ok(person),
+        Err(error) => error,
+    };
+
+    if let weft_oidc::Error::NotAdmitted { issuer, subject, .. } = error.clone() {
+        let client = app.own.client().clone();
+        let task = tokio::spawn(async move {
+            if let Err(error) = client.refuse_sign_in(&issuer, &subject).await {
+                tracing::error!(%error, ?subject, "a refused person may keep earlier access: revoke their user");
+            }
+        });
+        if timeout(PAGE_TIMEOUT, task).await.is_err() {
+            return Err(Error::unavailable());
+        }
+    }
+    Err(error.into())
 }
 
 fn provider(app: &Console) -> Result<&Provider> {

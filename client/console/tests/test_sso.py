@@ -240,7 +240,7 @@ def test_a_laptop_logs_in_and_follows_the_groups(provider, gateway, new_page, la
     assert laptop.run("weft cat /risk/loans/1/all.csv") == "id,amount\n"
     key = dict(re.findall(r"export (\w+)=(.*)", laptop.run("weft key create --for 30d --env")))
     assert ways_in(key) == {"S3", "MLflow", "Hub"}
-    assert json.loads(laptop.run("weft key list --json"))[0]["expires_at"] <= time.time() + 12 * 3600
+    assert json.loads(laptop.run("weft key list --json"))[0]["expires_at"] > time.time() + 29 * 24 * 3600
 
     mount = laptop.start("""
         mkdir m; weft mount --background m >/dev/null 2>&1; trap 'weft unmount m' EXIT
@@ -260,6 +260,11 @@ def test_a_laptop_logs_in_and_follows_the_groups(provider, gateway, new_page, la
     assert "mine" in mount.communicate("\n", timeout=60)[0]
     assert "policy" in laptop.run("weft cat /risk/loans/1/all.csv", succeeds=False)
     assert "S3" not in ways_in(key)
+
+    with as_gateway("--oidc-require", "Everyone") as narrow:
+        expect(attempt(new_page(), narrow.url, subject).get_by_role("alert")).to_contain_text("ask to be added")
+    wait_until(lambda: "revoked" in laptop.run("weft ls / || true"))
+    wait_until(lambda: ways_in(key) == set())
 
     laptop.run("weft logout")
     assert list(laptop.home.glob(".config/weft/logins/*")) == []

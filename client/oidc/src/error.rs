@@ -27,6 +27,16 @@ pub enum Error {
     /// The provider refuses this client the device flow. The console's sign-in may still work.
     #[error("{0}")]
     NoDeviceFlow(String),
+    /// The provider vouches for a person whom the mapping does not admit. Their earlier access must end.
+    #[error("{why}")]
+    NotAdmitted {
+        /// As in the person's account.
+        issuer: String,
+        /// As in the person's account.
+        subject: String,
+        /// The cause.
+        why: String,
+    },
 }
 
 /// The result type of this library.

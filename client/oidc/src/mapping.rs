@@ -137,14 +137,19 @@ impl Mapping {
         let subject = text(claims, claim).ok_or_else(|| Error::Token(format!("it has no subject in `{claim}`")))?;
         let groups = values(claims, &self.groups_claim);
 
+        // The cluster must tell the subjects of one claim from those of another.
+        let qualified = if claim == "sub" { issuer.to_string() } else { format!("{issuer}#{claim}") };
+        let refuse = |why: String| Error::NotAdmitted { issuer: qualified.clone(), subject: subject.clone(), why };
+
         self.check_complete(claims)?;
         if !self.required.is_empty() && !self.required.iter().any(|value| groups.contains(value)) {
             let why = match find(claims, &self.groups_claim) {
                 Some(_) => format!("your claim `{}` has none of the values that admit to Weft", self.groups_claim),
                 None => format!("the identity provider sent no claim `{}` for you", self.groups_claim),
             };
-            return Err(Error::Denied(format!("{why}: ask to be added at the identity provider")));
+            return Err(refuse(format!("{why}: ask to be added at the identity provider")));
         }
+        let tenant = self.tenant(claims).map_err(|error| refuse(error.to_string()))?;
 
         let hash = digest(&SHA256, format!("{issuer}\n{subject}").as_bytes());
         let hash = u128::from_be_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));
@@ -152,14 +157,14 @@ impl Mapping {
         label.truncate(label.floor_char_boundary(MAX_TEXT_BYTES));
 
         let mut person = SignIn::default();
-        person.issuer = issuer.into();
+        person.issuer = qualified;
         person.subject = subject;
         person.label = label;
         person.names = self.names(claims, (hash >> 64) as u64);
         person.groups = matching(&self.groups, &groups).into_iter().collect();
         person.roles = matching(&self.roles, &values(claims, self.roles_claim())).into_iter().collect();
         person.roles.retain(|role| role != FEDERATED);
-        person.tenant = self.tenant(claims)?;
+        person.tenant = tenant;
         person.uid = self.uid_claim.as_deref().map(|claim| id(claims, claim)).transpose()?;
         person.gid = self.gid_claim.as_deref().map(|claim| id(claims, claim)).transpose()?;
         person.uid_seed = hash as u64;
@@ -351,6 +356,7 @@ mod tests {
         let mapping = Mapping { subject_claim: Some("oid".into()), ..Mapping::default() };
         let [first, second] = ["a", "b"].map(|sub| apply(&mapping, json!({ "sub": sub, "oid": "7" })).unwrap());
         assert_eq!(first.subject, "7");
+        assert_eq!(first.issuer, "https://id.example#oid");
         assert_eq!(first.uid_seed, second.uid_seed);
         assert!(apply(&mapping, json!({})).unwrap_err().contains("`oid`"));
     }

@@ -195,6 +195,10 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
             let list = caller.map_or(Ok(Vec::new()), |caller| governance::lifts::list(view, &caller));
             list.map(GovernAnswer::LiftRequests)
         }
+        GovernAsk::ServiceUsers => {
+            let list = caller.map_or(Ok(Vec::new()), |caller| governance::service_users::list(view, &caller));
+            list.map(GovernAnswer::ServiceUsers)
+        }
         GovernAsk::Proposals => {
             caller.map_or(Ok(Vec::new()), |caller| proposals::list(view, &caller)).map(GovernAnswer::Proposals)
         }

@@ -3,11 +3,12 @@
 use futures::future::BoxFuture;
 use weft_core::access::principal::{IdRanges, NOBODY, Principal};
 use weft_core::entry::Cred;
+use weft_core::governance::service_users;
 use weft_core::ids::PrincipalId;
 use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
 use weft_core::site::SiteCommand;
-use weft_core::site::access_keys::{self, AccessKey, KeyCommand, may_assume, may_manage};
+use weft_core::site::access_keys::{self, AccessKey, KeyCommand, may_assume};
 use weft_core::site::accounts::MAX_LIFETIME_S;
 use weft_core::site::key_terms::{self, KeyTerms};
 use weft_core::site::trust::{self, User};
@@ -64,6 +65,7 @@ pub(crate) fn keys<'a>(
             Ask::List(_) => Ok(pb::KeysReply { keys: keys.list()?, ..pb::KeysReply::default() }),
             Ask::Revoke(id) => keys.revoke(id).await.map(one),
             Ask::Assume(assume) => keys.assume(assume).await,
+            Ask::CertifyService(ask) => Box::pin(super::service_users::certify(&keys, ask)).await,
             _ if !keys.has_terms()? => {
                 Err(Refusal::UpgradeRequired { needed: FeatureLevel::SIGN_IN, current: group.level()? })
             }
@@ -82,22 +84,31 @@ impl Keys<'_> {
         let owner = access_keys::user(self.view, cred.principal).map_err(failed)?;
         let sign_in_ends = owner.as_ref().filter(|user| user.principal.is_federated()).map(|user| user.until);
         if sign_in_ends.is_some_and(|ends| ends <= self.now) {
-            return Err(invalid("the user's sign-in has ended, and a key cannot outlast it"));
+            return Err(invalid("the user's sign-in has ended, and a key works only during one"));
         }
 
         let key = self.new_key(cred);
         let wanted = ask.lifetime_s.map(|lifetime_s| self.now.saturating_add(lifetime_s));
         let mut terms = KeyTerms::new(key.id);
         terms.label = ask.label;
+
+        // A key with a lifetime outlasts this sign-in, but works only during one: see `Entry::valid_until`.
+        let default_end = if wanted.is_some() { None } else { sign_in_ends };
         let mut inherited = None;
         if let Some(id) = ask.made_with {
             let origin = self.find_valid(id)?.terms;
-            inherited = self.sign_in_ends(&origin)?;
             terms.parent = if origin.is_session { origin.parent } else { Some(id) };
+            if terms.parent.is_some() || wanted.is_none() {
+                inherited = self.sign_in_ends(&origin)?;
+            }
         }
-        terms.expires = [wanted, ask.not_after, sign_in_ends, inherited].into_iter().flatten().min();
+        terms.expires = [wanted, ask.not_after, default_end, inherited].into_iter().flatten().min();
         if terms.has_expired(self.now) {
             return Err(invalid("the key would have expired already"));
+        }
+
+        if let Some(owner) = &owner {
+            super::service_users::note_holder(self.leader, self.group, self.cred.principal, &owner.principal).await?;
         }
 
         let entry = Entry { key, terms, owner };
@@ -285,6 +296,11 @@ impl Entry {
     fn valid_until(&self) -> Option<i64> {
         self.terms.expires.into_iter().chain(self.owner.as_ref().map(|owner| owner.until)).min()
     }
+}
+
+/// A group's members manage the keys of its service users, but cannot read the secrets of existing ones.
+fn may_manage(caller: &Principal, owner: &Principal) -> bool {
+    access_keys::may_manage(caller, owner) || service_users::manages(caller, owner)
 }
 
 /// The ids of a key that its user did not make: the first uid and gid, and the groups that are listed singly.

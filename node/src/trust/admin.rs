@@ -102,7 +102,9 @@ pub(crate) fn trust<'a>(
                 check_is_local(group, &name).await?;
                 let command = TrustCommand::RenewUser { name, until };
                 let reply = certify_user(leader, group, command, &add.public_key, until).await?;
-                note_user("user renewed", &first_user(&reply)?).await?;
+                let renewed = first_user(&reply)?;
+                super::service_users::note_holder(leader, group, by, &renewed).await?;
+                note_user("user renewed", &renewed).await?;
                 Ok(reply)
             }
             Ask::RecoverAdmin(ask) => super::recover_admin::handle(leader, group, by, ask).await,
@@ -291,6 +293,9 @@ fn certify(
 
 async fn add_user(leader: &ClusterLeader, group: &Group, add: pb::AddUser) -> Result<pb::TrustReply, Refusal> {
     let mut principal = parse_principal(add.principal.unwrap_or_default())?;
+    if principal.is_service() {
+        return Err(invalid("add a service user with `weft user add NAME --service-of GROUP`"));
+    }
     if principal.is_federated() {
         return Err(invalid(&format!("only a sign-in with an identity provider gives the role {FEDERATED}")));
     }
@@ -322,7 +327,7 @@ fn unused_uid(users: &[User], rng: &dyn Rng) -> IdRanges {
     }
 }
 
-fn until(now: i64, days: u32) -> i64 {
+pub(super) fn until(now: i64, days: u32) -> i64 {
     match days {
         0 => now + USER_S,
         days => now + i64::from(days.min(MAX_CREDENTIAL_DAYS)) * DAY_S,

@@ -20,6 +20,7 @@ pub(crate) mod known_users;
 pub mod recover_admin;
 pub mod renew;
 pub mod service_account;
+mod service_users;
 mod sign_in;
 mod tenant_admin;
 pub mod token;

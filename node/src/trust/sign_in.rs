@@ -2,6 +2,7 @@
 
 use weft_core::governance::Change;
 use weft_core::ids::PrincipalId;
+use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
 use weft_core::site::accounts::{self, SignIn};
 use weft_core::site::{SiteCommand, access_keys};
@@ -18,8 +19,20 @@ pub(super) async fn sign_in(keys: &Keys<'_>, ask: pb::SignIn) -> Result<pb::Keys
         check_key(&ask.public_key)?;
     }
 
-    let change = Change::SignIn { by: gateway.id, person: Box::new(parse(ask.clone())) };
-    propose_and_distribute(leader, group, SiteCommand::Govern { by: PrincipalId(0), change }).await?;
+    let person = Box::new(parse(ask.clone()));
+    group.read_local(|view| accounts::check_claim(view, gateway.tenant, &person))??;
+
+    let change = Change::SignIn { by: gateway.id, person };
+    let outcome = propose_and_distribute(leader, group, SiteCommand::Govern { by: PrincipalId(0), change }).await;
+
+    // The person's rights come from earlier claims, which these may contradict.
+    let is_refused =
+        matches!(outcome, Err(Refusal::NotTrusted { .. } | Refusal::Invalid { .. } | Refusal::TooLarge { .. }));
+    if is_refused && group.level()? >= FeatureLevel::REFERENCES {
+        let change = Change::RefuseSignIn { issuer: ask.issuer.clone(), subject: ask.subject.clone() };
+        propose_and_distribute(leader, group, SiteCommand::Govern { by: gateway.id, change }).await?;
+    }
+    outcome?;
 
     let found = group.read_local(|view| {
         let Some(account) = accounts::find(view, gateway.tenant, &ask.issuer, &ask.subject)? else { return Ok(None) };

@@ -229,6 +229,11 @@ pub(crate) fn site_account(scope: TenantId, issuer: &str, subject: &str) -> Byte
     Key::of(SITE).u8(85).u32(scope.0).u64(issuer.len() as u64).name(issuer.as_bytes()).name(subject.as_bytes()).done()
 }
 
+/// The names of the users that got a secret of a service user.
+pub(crate) fn site_secret_holders(user: PrincipalId) -> Bytes {
+    Key::of(SITE).u8(182).u64(user.0).done()
+}
+
 /// The policies, grants, memberships and tenants.
 pub(crate) fn site_rules() -> Bytes {
     Key::of(SITE).u8(160).done()

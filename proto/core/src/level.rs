@@ -292,6 +292,14 @@ impl SiteCommand {
             | SiteCommand::Govern { change: Change::SignIn { .. } | Change::Readmit { .. }, .. } => {
                 FeatureLevel::SIGN_IN
             }
+            SiteCommand::Govern {
+                change:
+                    Change::RefuseSignIn { .. }
+                    | Change::AddServiceUser { .. }
+                    | Change::IssueServiceSecret { .. }
+                    | Change::RevokeServiceUser { .. },
+                ..
+            } => FeatureLevel::REFERENCES,
             SiteCommand::Storage(command) if command.needs_handover() => FeatureLevel::HANDOVER,
             SiteCommand::Govern {
                 change:

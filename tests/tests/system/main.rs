@@ -45,6 +45,7 @@ mod repair;
 mod runbook;
 mod runner;
 mod sharing;
+mod service_users;
 mod sites;
 mod slow_disks;
 mod snapshots;

@@ -136,7 +136,8 @@ pub(crate) enum KeyCommand {
     /// Create an access key, and print its secret once
     ///
     /// Your own key acts with the uid and groups of this process. A key for another user acts with that user's first
-    /// uid and gid. After `weft login`, a key expires with the sign-in at the latest.
+    /// uid and gid. After `weft login`, a key works only while you are signed in, and without --for it expires with
+    /// this sign-in.
     #[command(after_help = "\
 Examples:
   weft key create
@@ -144,7 +145,7 @@ Examples:
   eval \"$(weft key create --for 1h --env)\"
   weft key create --user ada --json")]
     Create {
-        /// For this user; administrators only
+        /// For a service user of your group or, as an administrator, for any of your users
         #[arg(long, value_name = "NAME")]
         user: Option<String>,
         /// Let it expire after this long, such as 12h or 90d
@@ -157,7 +158,7 @@ Examples:
         #[arg(long, conflicts_with = "json")]
         env: bool,
     },
-    /// List your access keys or, as an administrator, those of all your users. Expired keys are left out
+    /// List the unexpired keys of you and your groups' service users or, as an administrator, of all your users
     List,
     /// Revoke an access key, and those made with it in the console. Gateways refuse them within 5 seconds
     #[command(after_help = "Example:\n  weft key revoke WEFT0123456789ABCDEF")]

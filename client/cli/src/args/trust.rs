@@ -41,6 +41,7 @@ pub(crate) enum UserCommand {
     #[command(after_help = "\
 Examples:
   weft user add anna --uids 1000 --out anna.credential
+  weft user add nightly --service-of risk --out nightly.credential
   weft user add build --uids 2000-2099 --gids 100,2000-2099 --days 30
   weft user add lab --uids '*' --squash root
   weft user add boss --role admin --uids '*' --gids '*'
@@ -50,6 +51,10 @@ no copy: `weft user renew` issues another. If it was stolen, revoke the user.")]
     Add {
         /// The user name: letters, digits, `.`, `_`, `-`
         name: String,
+        /// Make it a service user, which has this group's rights and which the group's members manage
+        #[arg(long, value_name = "GROUP")]
+        #[arg(conflicts_with_all = ["groups", "roles", "uids", "gids", "inherit", "squash", "qos"])]
+        service_of: Option<String>,
         /// Groups that the user belongs to
         #[arg(long = "group", value_name = "NAME", value_delimiter = ',')]
         groups: Vec<String>,
@@ -125,7 +130,7 @@ Mounts reload their credential file every two seconds, so replacing it with `mv`
         #[arg(long)]
         replace: bool,
     },
-    /// List the users
+    /// List your groups' service users or, as an administrator, all your users
     List,
     /// Revoke a user and all of its credentials
     Revoke {

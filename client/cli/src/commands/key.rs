@@ -54,7 +54,10 @@ async fn create(
     format: Format,
 ) -> Result<(), Failure> {
     let sign_in = credential.filter(|file| file.is_from_sign_in() && options.user.is_none());
-    options.not_after = sign_in.as_ref().map(|file| file.credential().until);
+    let sign_in_ends = sign_in.as_ref().map(|file| file.credential().until);
+    if options.lifetime.is_none() {
+        options.not_after = sign_in_ends;
+    }
     let (details, secret) = client.create_access_key_with(&system::cred(), options).await.doing("create a key")?;
 
     let key = &details.key;
@@ -81,8 +84,13 @@ async fn create(
     }
 
     if let Some(expires) = details.expires {
-        let is_cut_short = sign_in.is_some_and(|file| file.credential().until == expires);
-        let why = if is_cut_short { ", with your sign-in; a longer job needs a service user" } else { "" };
+        let why = match sign_in_ends {
+            Some(ends) if ends == expires => ", with your sign-in; a longer job needs --for, or a service user".into(),
+            Some(ends) if ends < expires => {
+                format!(", and works only while you are signed in: run `weft login` before {}", time(ends))
+            }
+            _ => String::new(),
+        };
         output::note(format!("the key expires at {}{why}", time(expires)));
     }
     Ok(())

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use serde::Serialize;
 use serde_json::json;
 use weft_client::governance::{Change, Expr, Principal, TenantId};
+use weft_client::service_users::{self, ServiceUser};
 use weft_client::sign_in::Account;
 use weft_client::{Client, KeyType, NewUser, Refusal, Timestamp, User, Whoami};
 use weft_core::access::principal::IdRanges;
@@ -35,6 +36,9 @@ struct UserJson {
     /// In a list, for a user of an identity provider.
     #[serde(skip_serializing_if = "Option::is_none")]
     account: Option<serde_json::Value>,
+    /// In a list, for a service user.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    secret_holders: Option<Vec<String>>,
 }
 
 impl From<&User> for UserJson {
@@ -53,19 +57,41 @@ impl From<&User> for UserJson {
             revoked: user.revoked,
             credential: None,
             account: None,
+            secret_holders: None,
         }
     }
+}
+
+/// The kind of user to add.
+enum Kind {
+    Local { inherits: bool },
+    Service { group: String },
 }
 
 /// Runs a `weft user` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, command: UserCommand, json: bool) -> Result<(), Failure> {
     match command {
-        UserCommand::Add { name, groups, roles, tenant, uids, gids, inherit, squash, qos, days, key_type, out } => {
+        UserCommand::Add {
+            name,
+            service_of,
+            groups,
+            roles,
+            tenant,
+            uids,
+            gids,
+            inherit,
+            squash,
+            qos,
+            days,
+            key_type,
+            out,
+        } => {
             let ids =
                 |text: &str| text.parse().map(|ids| squashed(ids, squash)).map_err(|why: String| Failure::usage(why));
             let gids = ids(gids.as_deref().unwrap_or(&uids))?;
             let new = NewUser { name, groups, roles, tenant: 0, uids: ids(&uids)?, gids, qos, days };
-            add(to, new, &tenant, inherit, key_type.into(), out, json).await
+            let kind = service_of.map_or(Kind::Local { inherits: inherit }, |group| Kind::Service { group });
+            add(to, new, &tenant, kind, key_type.into(), out, json).await
         }
         UserCommand::Set { name, groups, roles } => set(to, name, groups, roles, json).await,
         UserCommand::Renew { name, days, key_type, out, replace } => {
@@ -96,7 +122,7 @@ async fn add(
     to: &ConnectArgs,
     mut new: NewUser,
     tenant: &str,
-    inherits: bool,
+    kind: Kind,
     key: KeyType,
     out: Option<PathBuf>,
     json: bool,
@@ -110,11 +136,15 @@ async fn add(
     let client = connect(to).await?;
     let name = new.name.clone();
     new.tenant = tenants::number(&client, tenant).await.doing(format!("create user {name}"))?;
-    if !inherits {
+    if matches!(kind, Kind::Local { inherits: false }) {
         check_namesake(&client, &new).await?;
     }
 
-    let (user, credential) = client.add_user_with_key(new, key).await.doing(format!("create user {name}"))?;
+    let added = match &kind {
+        Kind::Local { .. } => client.add_user_with_key(new, key).await,
+        Kind::Service { group } => client.add_service_user(&name, group, new.tenant, new.days, key).await,
+    };
+    let (user, credential) = added.doing(format!("create user {name}"))?;
     if let Err(error) = credential.store(&path) {
         let lost = Failure::new(format!("user {name} was created, but its credential could not be saved: {error}"));
         return Err(lost.hint(format!("issue another: weft user renew {name} --out FILE")));
@@ -124,7 +154,9 @@ async fn add(
         output::json(&UserJson { credential: Some(path), ..UserJson::from(&user) })?;
     } else {
         output::line(format!("created user {name}; the credential is in {}", path.display()))?;
-        if let Some(uid) = user.principal.own_uid() {
+        if let Kind::Service { group } = &kind {
+            output::note(format!("the members of {group} manage it; `weft key create --user {name}` gives it a key"));
+        } else if let Some(uid) = user.principal.own_uid() {
             output::note(format!("the user has uid {uid}: root is mapped to it, and other uids (--uids) are rejected"));
         } else if user.principal.uids.0.is_empty() {
             output::note("the user has no uids (--uids): root is mapped to `nobody`, and other uids are rejected");
@@ -202,7 +234,12 @@ async fn renew(
 ) -> Result<(), Failure> {
     let path = out.unwrap_or_else(|| PathBuf::from(format!("{name}.credential")));
     let client = connect(to).await?;
-    let (_, credential) = client.renew_user_with_key(name, days, key).await.doing(format!("renew user {name}"))?;
+    let doing = format!("renew user {name}");
+    let renewed = match own_service(&client, name).await.doing(&doing)? {
+        Some(_) => client.renew_service_user(name, days, key).await,
+        None => client.renew_user_with_key(name, days, key).await,
+    };
+    let (_, credential) = renewed.doing(&doing)?;
 
     let stored = if replace { credential.replace(&path) } else { credential.store(&path) };
     stored.map_err(|error| {
@@ -220,10 +257,7 @@ async fn renew(
 
 async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let users = client.users_with_accounts().await.doing("list the users")?.into_iter();
-    let users: Vec<UserJson> = users
-        .map(|(user, account)| UserJson { account: account.map(describe_account), ..UserJson::from(&user) })
-        .collect();
+    let users = Box::pin(managed_users(&client)).await.doing("list the users")?;
 
     if json {
         output::json(&users)?;
@@ -261,6 +295,37 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     close(&client).await
 }
 
+async fn managed_users(client: &Client) -> weft_client::Result<Vec<UserJson>> {
+    let services = client.service_users().await?;
+    let users: Vec<(User, Option<Account>)> = match acts_as_member(client).await? {
+        true => services.iter().map(|service| (service.user.clone(), None)).collect(),
+        false => client.users_with_accounts().await?,
+    };
+
+    let described = users.into_iter().map(|(user, account)| {
+        let service = services.iter().find(|service| service.user.principal.id == user.principal.id);
+        let secret_holders = service.map(|service| service.holders.clone());
+        UserJson { account: account.map(describe_account), secret_holders, ..UserJson::from(&user) }
+    });
+    Ok(described.collect())
+}
+
+/// Whether the caller manages only the service users of its groups.
+async fn acts_as_member(client: &Client) -> weft_client::Result<bool> {
+    if !client.is_authenticated() {
+        return Ok(false);
+    }
+    Ok(matches!(client.whoami().await?, Whoami::User(user) if !user.is_admin() && !user.groups.is_empty()))
+}
+
+/// The newest service user of this name, if the caller manages it as a member of its group.
+async fn own_service(client: &Client, name: &str) -> weft_client::Result<Option<ServiceUser>> {
+    if !acts_as_member(client).await? {
+        return Ok(None);
+    }
+    Ok(client.service_users().await?.into_iter().rfind(|service| service.user.principal.name == name))
+}
+
 fn describe_account(account: Account) -> serde_json::Value {
     json!({
         "issuer": account.issuer,
@@ -273,10 +338,21 @@ fn describe_account(account: Account) -> serde_json::Value {
 
 async fn revoke(to: &ConnectArgs, name: &str, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
-    client.revoke_user(name).await.doing(format!("revoke user {name}"))?;
+    let doing = format!("revoke user {name}");
+    let held = service_users::held_by(&client.service_users().await.doing(&doing)?, name);
+    let revoked = match own_service(&client, name).await.doing(&doing)? {
+        Some(service) => client.revoke_service_user(&service).await,
+        None => client.revoke_user(name).await.map(drop),
+    };
+    revoked.doing(&doing)?;
+
+    if !held.is_empty() {
+        let why = format!("{name} got secrets of these service users, which still work: {}", held.join(", "));
+        output::warning(&Failure::new(why).hint("revoke each and add it again: it keeps its name and its files"));
+    }
     output::done(
         json,
-        json!({ "name": name, "revoked": true }),
+        json!({ "name": name, "revoked": true, "service_users": held }),
         format!("revoked user {name}; this takes effect on every node within a second"),
     )?;
     close(&client).await

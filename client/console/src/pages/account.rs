@@ -52,7 +52,9 @@ pub(crate) async fn show(
         Whoami::User(principal) => Some(principal),
         Whoami::Plain => None,
     };
-    let ends = sign_in_ends(&app, &user).await?;
+    let session = session_key(&app, &user).await?;
+    let ends = session.as_ref().and_then(|session| session.sign_in_ends);
+    let is_from_provider = session.is_some_and(|session| session.is_session && session.parent.is_none());
 
     // An administrator is told of all keys, and a cluster without TLS has only uids.
     let mut keys = fs.client().access_key_details().await?;
@@ -66,7 +68,8 @@ pub(crate) async fn show(
         @if let Some(principal) = &principal { (identity(&fs, principal, ends).await) }
         h2 { "Access keys" }
         p.muted { "With a key, the clients of S3, Kafka, MLflow and Hugging Face act as you." }
-        (new_key_form(&user, ends))
+        @if is_from_provider { p.muted { "A key works only while you are signed in, here or with the command." } }
+        (new_key_form(&user, ends, is_from_provider))
         @if keys.is_empty() { (empty("You have no access key.", "weft key create")) }
         @else { (key_table(&user, &keys)) }
         @if principal.as_ref().is_some_and(Principal::is_federated) {
@@ -134,10 +137,9 @@ pub(crate) async fn revoke_key(
     user.after(revoked.map(|key| format!("Key {} is revoked.", key.id)), ACCOUNT)
 }
 
-/// No key that is made in this session outlasts this.
-async fn sign_in_ends(app: &Console, user: &User) -> Result<Option<i64>> {
+async fn session_key(app: &Console, user: &User) -> Result<Option<KeyDetails>> {
     match app.identities.as_ref().zip(user.session.key.as_ref()) {
-        Some((identities, key)) => Ok(identities.details(key).await?.sign_in_ends),
+        Some((identities, key)) => Ok(Some(identities.details(key).await?)),
         None => Ok(None),
     }
 }
@@ -162,9 +164,10 @@ fn names(all: &[String]) -> Markup {
     html! { @for name in &shown { (tag("", name)) " " } @if shown.is_empty() { span.muted { "none" } } }
 }
 
-fn new_key_form(user: &User, ends: Option<i64>) -> Markup {
+/// A new key may outlast a sign-in with the provider, but not the key that opened the session.
+fn new_key_form(user: &User, ends: Option<i64>, is_from_provider: bool) -> Markup {
     let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    let fits = |seconds: u64| ends.is_none_or(|ends| ((now + seconds) as i64) < ends);
+    let fits = |seconds: u64| is_from_provider || ends.is_none_or(|ends| ((now + seconds) as i64) < ends);
     html! {
         form.row method="post" action=(ACCOUNT) {
             (csrf(&user.session))

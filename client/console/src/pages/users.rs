@@ -105,10 +105,21 @@ pub(crate) async fn change(
     Form(Change { name, action }): Form<Change>,
 ) -> Redirect {
     let done = match action {
-        Action::Revoke => fs.client().revoke_user(&name).await.map(|_| format!("User {name} is revoked.")),
+        Action::Revoke => revoke(&fs, &name).await,
         Action::Readmit => fs.client().readmit_user(&name).await.map(|()| format!("User {name} may sign in again.")),
     };
     viewer.after(done, USERS)
+}
+
+async fn revoke(fs: &Fs, name: &str) -> weft_client::Result<String> {
+    let services = fs.client().service_users().await?;
+    fs.client().revoke_user(name).await?;
+
+    let held = weft_client::service_users::held_by(&services, name).join(", ");
+    if held.is_empty() {
+        return Ok(format!("User {name} is revoked."));
+    }
+    Ok(format!("User {name} is revoked, but got secrets of these service users: {held}. Revoke and add them again."))
 }
 
 fn matches(wanted: &str, user: &weft_client::User, account: Option<&Account>) -> bool {

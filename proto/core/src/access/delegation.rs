@@ -1,7 +1,7 @@
 //! What a tenant's administrator may give to the users of that tenant: nothing that reaches further outside it than the
 //! administrator does. Names, groups, roles and uids mean the same in the whole cluster.
 
-use super::principal::{ADMIN, FEDERATED, IdRanges, Principal};
+use super::principal::{ADMIN, FEDERATED, IdRanges, Principal, SERVICE};
 use crate::governance::{Expr, GOVERNANCE, protection, rules};
 use crate::refusal::Refusal;
 use crate::site::access_keys::GATEWAY;
@@ -98,8 +98,10 @@ fn excess(admin: &Principal, user: &Principal, users: &[User], rights: &[(String
     }
 
     // The built-in roles are confined to their tenant.
-    let mut new_roles =
-        user.roles.iter().filter(|role| !admin.roles.contains(role) && ![GOVERNANCE, GATEWAY].contains(&role.as_str()));
+    let mut new_roles = user
+        .roles
+        .iter()
+        .filter(|role| !admin.roles.contains(role) && ![GOVERNANCE, GATEWAY, SERVICE].contains(&role.as_str()));
     if let Some(role) = new_roles.find(|role| outsiders.iter().any(|other| other.roles.contains(role))) {
         return Some(format!("the role {role}, which users outside your tenant have"));
     }

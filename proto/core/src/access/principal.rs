@@ -21,6 +21,8 @@ pub const OWN_UIDS: std::ops::Range<u32> = 2_000_000_000..2_100_000_000;
 pub const ADMIN: &str = "admin";
 /// The role that marks the users of an identity provider. Only a sign-in gives it.
 pub const FEDERATED: &str = "weft.oidc";
+/// The role that marks a group's [service users](crate::governance::service_users).
+pub const SERVICE: &str = "weft.service";
 /// The maximum length of a user, group or role name.
 pub const MAX_NAME_LEN: usize = 64;
 /// The maximum length of each list in a credential: groups, roles, uid ranges and gid ranges.
@@ -63,10 +65,15 @@ impl Principal {
         self.roles.iter().any(|role| role == FEDERATED)
     }
 
-    /// The one uid and gid of a user that signs in with an identity provider.
+    /// Whether it is a service user, which the members of its group manage.
+    pub fn is_service(&self) -> bool {
+        self.roles == [SERVICE] && self.groups.len() == 1
+    }
+
+    /// The one uid and gid of a user that signs in with an identity provider, or of a service user.
     pub fn federated_ids(&self) -> Option<(u32, u32)> {
         let ids = (self.uids.0.first()?.0, self.gids.0.first()?.0);
-        self.is_federated().then_some(ids)
+        (self.is_federated() || self.is_service()).then_some(ids)
     }
 
     /// Whether the user sees the volumes of `tenant`. A tenant's users see that tenant's volumes and those without a

@@ -235,6 +235,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_directory_name() site_invitation(7) site_taken_policy("name") site_kept(SiteId(7), "name")
         site_uncovered("name") site_deferred_searches("name") site_doubts("name")
         site_removed() site_key_terms(7) site_account(tenant, "issuer", "subject") unneeded(space, chunk)
+        site_secret_holders(user)
         fence(volume) site_promotion(volume) site_slot_swap(space, 7) snapshot_hold(volume, epoch, &[7])
         site_replaced(volume) site_saved_entry(volume, ino) site_group_gid(7)
         name_backfill() directory_name(volume, ino, epoch, Ino(7), &name)

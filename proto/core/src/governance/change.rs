@@ -12,7 +12,7 @@ use super::protection::{self, Protection, ProtectionUpdate};
 use super::releases;
 use super::requests::{self, RequestState};
 use super::{Counters, Expr, Membership, Policy, Rules, Tenant, governs, rules};
-use super::{doubts, service_account, sign_in, strict, uncovered};
+use super::{doubts, service_account, service_users, sign_in, strict, uncovered};
 use crate::access::delegation;
 use crate::access::principal::{FEDERATED, Principal, check_name};
 use crate::ids::{PrincipalId, SpaceId, TenantId, VolumeId};
@@ -81,6 +81,14 @@ pub enum Change {
     SignIn { by: PrincipalId, person: Box<SignIn> },
     /// Lets a revoked user of an identity provider sign in again. Administrators only; needs feature level 10.
     Readmit { name: String },
+    /// Ends a person's access until a sign-in succeeds. Gateways only; needs feature level 12.
+    RefuseSignIn { issuer: String, subject: String },
+    /// Adds a service user of a group, for the user `by`. Nodes only; needs feature level 12.
+    AddServiceUser { by: PrincipalId, name: String, group: String, tenant: TenantId, uid_seed: u64, until: i64 },
+    /// Notes that `by` gets a secret of a service user, which `until` renews. Nodes only; needs feature level 12.
+    IssueServiceSecret { by: PrincipalId, user: PrincipalId, until: Option<i64> },
+    /// Revokes a service user. For its group's members; needs feature level 12.
+    RevokeServiceUser { user: PrincipalId },
     /// Records the release that a pin was taken for, or forgets it. Nodes only; needs feature level 12.
     HoldPin { space: SpaceId, pin: PinId, holder: Option<ReleaseIdentity> },
     /// Replaces what a mirror has reported of its site's releases. Nodes only; needs feature level 12.
@@ -242,6 +250,8 @@ pub(crate) fn apply_from(
         Change::ApproveProposal { id } => proposals::approve(&mut cx, *id)?,
         Change::DecideLift { id, state } => lifts::decide(&mut cx, *id, *state)?,
         Change::Readmit { name } => sign_in::readmit(&mut cx, name)?,
+        Change::RefuseSignIn { issuer, subject } => sign_in::refuse(&mut cx, issuer, subject)?,
+        Change::RevokeServiceUser { user } => service_users::revoke(&mut cx, *user)?,
         _ if cx.author.is_some() => return Err(refused("only nodes make this change".into())),
         Change::Expire => requests::expire(&mut cx)?,
         Change::Record(events) => {
@@ -268,6 +278,14 @@ pub(crate) fn apply_from(
         Change::Lifted { by, lift } => {
             cx.author = principal(cx.out, &before, *by)?;
             lifts::approve_all(&mut cx, lift)?;
+        }
+        Change::AddServiceUser { by, name, group, tenant, uid_seed, until } => {
+            cx.author = principal(cx.out, &before, *by)?;
+            service_users::add(&mut cx, service_users::describe(name, group, *tenant), *uid_seed, *until)?;
+        }
+        Change::IssueServiceSecret { by, user, until } => {
+            cx.author = principal(cx.out, &before, *by)?;
+            service_users::issue_secret(&mut cx, *user, *until)?;
         }
         Change::SignIn { by, person } => {
             cx.author = principal(cx.out, &before, *by)?;
@@ -454,10 +472,15 @@ impl Context<'_, '_> {
         delegation::check(self.out, &admin, &user.principal)??;
 
         let was_federated = user.principal.is_federated();
+        let was_service = user.principal.is_service();
         let principal = &mut user.principal;
         principal.groups = groups.as_ref().unwrap_or(&principal.groups).clone();
         principal.roles = roles.as_ref().unwrap_or(&principal.roles).clone();
         principal.check()?;
+        if (was_service || principal.is_service()) && crate::machine::has_level(self.out, FeatureLevel::REFERENCES)? {
+            let why = "a service user has only the rights of its group: add another user instead";
+            return Err(invalid(why.into()));
+        }
         if (was_federated || principal.is_federated()) && crate::machine::has_level(self.out, FeatureLevel::SIGN_IN)? {
             return Err(invalid(format!(
                 "each sign-in sets the groups and roles of a user with the role {FEDERATED}: change them at the \

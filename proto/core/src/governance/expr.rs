@@ -47,7 +47,7 @@ impl Default for Expr {
 }
 
 impl Expr {
-    /// Whether a user satisfies it.
+    /// Whether a user satisfies it. A service user satisfies no negation: an excluded member could act through it.
     pub fn matches(&self, user: &Principal) -> bool {
         self.0.matches(user)
     }
@@ -59,6 +59,11 @@ impl Expr {
         if facts.is_empty() { "is not matched by an empty expression".into() } else { facts.join(" and ") }
     }
 
+    /// Whether it has the term `u:NAME`.
+    pub(crate) fn names_user(&self, name: &str) -> bool {
+        self.0.names_user(name)
+    }
+
     /// Its groups and roles, as `g:NAME` and `r:NAME`, each with whether it is negated.
     pub(crate) fn literals(&self) -> Vec<(String, bool)> {
         self.0.literals(false)
@@ -66,6 +71,15 @@ impl Expr {
 }
 
 impl Node {
+    fn names_user(&self, name: &str) -> bool {
+        match self {
+            Node::Public | Node::Group(_) | Node::Role(_) => false,
+            Node::User(named) => named == name,
+            Node::Not(inner) => inner.names_user(name),
+            Node::All(terms) | Node::Any(terms) => terms.iter().any(|term| term.names_user(name)),
+        }
+    }
+
     fn literals(&self, is_negated: bool) -> Vec<(String, bool)> {
         match self {
             Node::Public | Node::User(_) => Vec::new(),
@@ -82,7 +96,7 @@ impl Node {
             Node::User(name) => user.name == *name,
             Node::Group(name) => user.groups.contains(name),
             Node::Role(name) => user.roles.contains(name),
-            Node::Not(inner) => !inner.matches(user),
+            Node::Not(inner) => !user.is_service() && !inner.matches(user),
             Node::All(terms) => terms.iter().all(|term| term.matches(user)),
             Node::Any(terms) => terms.iter().any(|term| term.matches(user)),
         }
@@ -96,6 +110,7 @@ impl Node {
             Node::User(name) => out.push(format!("is {not}the user {name}")),
             Node::Group(name) => out.push(format!("is {not}in group {name}")),
             Node::Role(name) => out.push(format!("{} the role {name}", if holds { "has" } else { "lacks" })),
+            Node::Not(_) if user.is_service() => out.push("is a service user, which satisfies no `!`".into()),
             Node::Not(inner) => inner.facts(user, out),
             Node::All(terms) | Node::Any(terms) => {
                 // One false term decides a conjunction, and one true term a disjunction.

@@ -83,6 +83,7 @@ impl LiftRequest {
 /// Whether a user may lift a policy in a volume of `tenant`. A deleted policy has no approvers, so governors do.
 pub fn may_lift(rules: &Rules, policy: &str, user: &Principal, tenant: TenantId) -> bool {
     match rules.policy(policy) {
+        _ if user.is_service() => false,
         Some(policy) => user.sees(tenant) && user.sees(policy.tenant) && policy.approvers.matches(user),
         None => governs(user, tenant),
     }
@@ -170,6 +171,7 @@ pub(super) fn decide(cx: &mut Context<'_, '_>, id: u64, state: RequestState) -> 
     };
     match (request.state, state) {
         _ if !allowed && user.id == request.user => Err(refused("a request is never decided by its author".into())),
+        _ if !allowed && user.is_service() => Err(refused("a service user decides no request".into())),
         _ if !allowed => Err(refused(format!("only the approvers of its policy decide request {id}"))),
         (was, _) if was == state => Ok(()),
         (Pending, Denied | Revoked) => conclude(cx, request, state),

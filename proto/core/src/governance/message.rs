@@ -23,6 +23,7 @@ use crate::name::Name;
 use crate::namespace::inode::{Attr, SlotRef};
 use crate::namespace::restrictions::Inherited;
 use crate::namespace::snapshot::PinUsage;
+use crate::site::trust::User;
 
 /// A request to the leader of the system group. Each variant names its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +72,8 @@ pub enum GovernAsk {
     Uncovered,
     /// `LiftRequests`; see [`super::lifts::list`]. Needs feature level 12.
     LiftRequests,
+    /// `ServiceUsers`; see [`super::service_users::list`]. Nodes before feature level 12 lack it.
+    ServiceUsers,
     /// `AuditArchive`. Needs feature level 12.
     AuditArchive,
     /// `Standbys`; see [`super::audit::standby::summary`]. Nodes before feature level 12 lack it.
@@ -291,6 +294,8 @@ pub enum GovernAnswer {
     Governing(Vec<Option<Governing>>),
     /// By id, each with whether the caller may decide it.
     LiftRequests(Vec<(LiftRequest, bool)>),
+    /// By id, each with the names of the holders of its secrets.
+    ServiceUsers(Vec<(User, Vec<String>)>),
     /// A page, and the cursor of the next one, which is empty at the end.
     Products { list: Vec<Product>, next: Bytes },
     /// A path if one was found, and the position to go on from, which is 0 at the end.

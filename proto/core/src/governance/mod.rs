@@ -21,6 +21,7 @@ pub mod releases;
 pub mod requests;
 mod rules;
 pub mod service_account;
+pub mod service_users;
 mod sign_in;
 pub mod strict;
 #[cfg(test)]

@@ -66,7 +66,8 @@ impl Proposal {
     fn is_decided_by(&self, view: &dyn View, user: &Principal) -> Result<bool, ViewError> {
         let AliasMove { slot, path_in_volume, alias, .. } = &self.change;
         let protection = protection::find(view, *slot, path_in_volume, alias)?;
-        Ok(user.id != self.user && user.sees(self.tenant) && protection.is_some_and(|its| its.approvers.matches(user)))
+        let is_other_person = user.id != self.user && !user.is_service();
+        Ok(is_other_person && user.sees(self.tenant) && protection.is_some_and(|its| its.approvers.matches(user)))
     }
 
     fn is_shown_to(&self, view: &dyn View, user: &Principal) -> Result<bool, ViewError> {
@@ -189,6 +190,7 @@ fn decidable(cx: &mut Context<'_, '_>, id: u64, state: RequestState) -> Result<P
     };
     match (proposal.state, state) {
         _ if !allowed && user.id == proposal.user => Err(refused("a proposal is never decided by its author".into())),
+        _ if !allowed && user.is_service() => Err(refused("a service user decides no proposal".into())),
         _ if !allowed => Err(refused(format!("only the approvers of its alias decide proposal {id}"))),
         (was, _) if was == state => Ok(proposal),
         (Pending, Approved | Denied | Revoked) => Ok(proposal),

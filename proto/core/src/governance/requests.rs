@@ -82,7 +82,7 @@ impl AccessRequest {
     /// Whether a user may approve or deny it.
     pub fn is_decided_by(&self, user: &Principal, rules: &Rules) -> bool {
         let policy = rules.policy(&self.policy).filter(|policy| user.sees(policy.tenant) && user.sees(self.tenant));
-        user.id != self.user && policy.is_some_and(|policy| policy.approvers.matches(user))
+        user.id != self.user && !user.is_service() && policy.is_some_and(|policy| policy.approvers.matches(user))
     }
 
     /// Whether it asks for exactly this.
@@ -116,6 +116,9 @@ pub(super) fn create(
 ) -> Result<(), Fail> {
     let user = cx.user()?.clone();
     cx.policy(policy)?;
+    if user.is_service() {
+        return Err(refused("a service user gets no grant: ask a governor to admit it or its group".into()));
+    }
     if reason.trim().is_empty() || reason.len().max(path.len()) > MAX_TEXT || !(1..=MAX_GRANT_S).contains(&seconds) {
         return Err(invalid(format!(
             "a request needs a reason of at most {MAX_TEXT} bytes, and lasts at most ten years"
@@ -172,6 +175,7 @@ pub(super) fn decide(cx: &mut Context<'_, '_>, id: u64, state: RequestState) -> 
         if state == Revoked { request.is_shown_to(&user, &cx.rules) } else { request.is_decided_by(&user, &cx.rules) };
     match (request.state, state) {
         _ if !allowed && user.id == request.user => Err(refused("a request is never decided by its author".into())),
+        _ if !allowed && user.is_service() => Err(refused("a service user decides no request".into())),
         _ if !allowed => Err(refused(format!("only the approvers of policy {} decide request {id}", request.policy))),
         (was, _) if was == state => Ok(()),
         (Pending, Approved | Denied | Revoked) | (Approved, Revoked) => {

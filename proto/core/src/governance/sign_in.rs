@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::change::{Context, invalid, refused};
-use super::governs;
+use super::{governs, service_users};
 use crate::access::delegation;
 use crate::access::principal::{FEDERATED, IdRanges, NOBODY, OWN_UIDS, Principal};
 use crate::ids::TenantId;
@@ -85,10 +85,34 @@ pub(super) fn readmit(cx: &mut Context<'_, '_>, name: &str) -> Result<(), Fail> 
     Err(invalid(format!("{name} is not a revoked user of an identity provider")))
 }
 
-fn check(gateway: &Principal, ask: &SignIn) -> Result<(), Fail> {
+/// Revokes the user of a person whose sign-in was refused, but lets them sign in again. The author is the gateway.
+pub(super) fn refuse(cx: &mut Context<'_, '_>, issuer: &str, subject: &str) -> Result<(), Fail> {
+    let gateway = cx.user()?.clone();
+    check_gateway(&gateway)?;
+
+    let Some(account) = accounts::find(cx.out, gateway.tenant, issuer, subject)? else { return Ok(()) };
+    // An administrator's revocation stays as it is.
+    let Some(User { principal, revoked: false, .. }) = access_keys::user(cx.out, account.user)? else { return Ok(()) };
+    trust::apply(cx.out, cx.now, &TrustCommand::RevokeUser { name: principal.name.clone() })?;
+    accounts::store(cx.out, &Account { is_readmitted: true, ..account });
+
+    let mut detail = format!("user {} ({}) was refused a sign-in", principal.name, principal.id);
+    let held = service_users::held_by(cx.out, &principal)?;
+    if !held.is_empty() {
+        detail = format!("{detail}, and got secrets of the service users {}", held.join(", "));
+    }
+    cx.record(principal.tenant, "user-revoked", detail)
+}
+
+fn check_gateway(gateway: &Principal) -> Result<(), Fail> {
     if !gateway.is_admin() && !gateway.roles.iter().any(|role| role == GATEWAY) {
         return Err(refused(format!("signing people in needs the role gateway, which {} does not have", gateway.name)));
     }
+    Ok(())
+}
+
+fn check(gateway: &Principal, ask: &SignIn) -> Result<(), Fail> {
+    check_gateway(gateway)?;
     for (what, text) in [("the issuer", &ask.issuer), ("the subject", &ask.subject), ("the label", &ask.label)] {
         Refusal::check_size(what, text.len() as u64, MAX_TEXT_BYTES as u64)?;
     }
@@ -155,14 +179,14 @@ fn choose_name(cx: &Context<'_, '_>, ask: &SignIn, known: Option<&User>) -> Resu
     former.or(unused).cloned().ok_or_else(|| invalid("all names for this person are taken".into()))
 }
 
-fn free_uid(users: &[User], seed: u64) -> u32 {
+pub(super) fn free_uid(users: &[User], seed: u64) -> u32 {
     let taken: BTreeSet<u32> = users.iter().filter_map(|user| user.principal.own_uid()).collect();
     let first = OWN_UIDS.start + (seed % OWN_UIDS.len() as u64) as u32;
     let mut candidates = (first..OWN_UIDS.end).chain(OWN_UIDS);
     candidates.find(|uid| !taken.contains(uid)).expect("there are fewer users than uids")
 }
 
-fn only(id: u32) -> IdRanges {
+pub(super) fn only(id: u32) -> IdRanges {
     IdRanges(vec![(id, id)])
 }
 

@@ -4,6 +4,7 @@
 
 use super::records::{get, table};
 use crate::ids::{PrincipalId, TenantId};
+use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys};
 
@@ -18,7 +19,7 @@ pub const MAX_LIFETIME_S: u32 = 30 * 86_400;
 pub struct Account {
     /// The tenant of the gateways that sign the person in. One tenant's gateway cannot reach another's accounts.
     pub scope: TenantId,
-    /// The provider's URL.
+    /// The provider's URL, followed by `#CLAIM` if the subject is from another claim than `sub`.
     pub issuer: String,
     /// The person's id at the provider.
     pub subject: String,
@@ -74,6 +75,35 @@ pub fn find(view: &dyn View, scope: TenantId, issuer: &str, subject: &str) -> Re
 /// As [`find`].
 pub fn all(view: &dyn View) -> Result<Vec<Account>, ViewError> {
     table(view, &keys::site_account(TenantId(0), "", ""))
+}
+
+/// Checks that a provider's people are identified by the same claim as before. With another they would be newcomers,
+/// whom no revocation reaches.
+///
+/// # Errors
+/// As [`find`].
+pub fn check_claim(view: &dyn View, scope: TenantId, person: &SignIn) -> Result<Result<(), Refusal>, ViewError> {
+    if find(view, scope, &person.issuer, &person.subject)?.is_some_and(|account| !account.is_readmitted) {
+        return Ok(Ok(()));
+    }
+
+    let (url, claim) = split_issuer(&person.issuer);
+    for other in all(view)?.iter().filter(|other| !other.is_readmitted && [TenantId(0), scope].contains(&other.scope)) {
+        let (other_url, former) = split_issuer(&other.issuer);
+        if other_url == url && former != claim {
+            let why = format!(
+                "the people of {url} are known by the claim `{former}`, and `{claim}` would readmit revoked ones: an \
+                 administrator must set the gateway's subject_claim to `{former}`"
+            );
+            return Ok(Err(Refusal::NotTrusted { why }));
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// An issuer's own URL has no fragment.
+fn split_issuer(issuer: &str) -> (&str, &str) {
+    issuer.split_once('#').unwrap_or((issuer, "sub"))
 }
 
 pub(crate) fn store(out: &mut Overlay<'_>, account: &Account) {

@@ -109,6 +109,14 @@ impl Cluster {
         self.apply(SiteCommand::Key(KeyCommand::Issue { key, terms }))
     }
 
+    fn add_service(&mut self, by: PrincipalId, name: &str) -> Result<Principal, String> {
+        let group = "risk".to_string();
+        let add =
+            Change::AddServiceUser { by, name: name.into(), group, tenant: TenantId(0), uid_seed: 0, until: 9000 };
+        self.govern(PrincipalId(0), add)?;
+        Ok(trust::users(&self.records).unwrap().pop().unwrap().principal)
+    }
+
     fn key_ids(&self) -> Vec<u64> {
         access_keys::all(&self.records).unwrap().iter().map(|key| key.id).collect()
     }
@@ -175,6 +183,71 @@ fn a_revoked_person_stays_out_until_readmitted_as_a_new_user() {
 
     cluster.revoke("ada").unwrap();
     cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap_err();
+}
+
+#[test]
+fn a_refused_sign_in_ends_access_and_lifts_no_revocation() {
+    let mut cluster = Cluster::new();
+    let before = cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap();
+    let refuse = Change::RefuseSignIn { issuer: person("1").issuer, subject: "1".into() };
+    assert!(cluster.govern(before.id, refuse.clone()).unwrap_err().contains("role gateway"));
+
+    cluster.govern(SHARED_GATEWAY, refuse.clone()).unwrap();
+    assert!(cluster.user(before.id).revoked);
+    let after = cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap();
+    assert_eq!((&after.name, &after.uids), (&before.name, &before.uids));
+
+    cluster.revoke("ada").unwrap();
+    cluster.govern(SHARED_GATEWAY, refuse).unwrap();
+    cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap_err();
+}
+
+#[test]
+fn the_subject_claim_changes_only_when_everyone_is_readmitted() {
+    let mut cluster = Cluster::new();
+    cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap();
+    cluster.revoke("ada").unwrap();
+
+    let changed = SignIn { issuer: "https://id.example#oid".into(), ..person("7") };
+    for scope in [TenantId(0), TenantId(1)] {
+        accounts::check_claim(&cluster.records, scope, &changed).unwrap().unwrap_err();
+        accounts::check_claim(&cluster.records, scope, &person("2")).unwrap().unwrap();
+    }
+
+    cluster.govern(ADMIN, Change::Readmit { name: "ada".into() }).unwrap();
+    accounts::check_claim(&cluster.records, TenantId(0), &changed).unwrap().unwrap();
+}
+
+#[test]
+fn a_service_user_gives_a_member_no_further_right() {
+    let mut cluster = Cluster::new();
+    let member = SignIn { names: vec!["ada-3f9c".into()], groups: vec!["risk".into()], ..person("1") };
+    let ada = cluster.sign_in(SHARED_GATEWAY, &member).unwrap().id;
+    let read: governance::Expr = "u:cfo | (g:risk & !u:ada-3f9c)".parse().unwrap();
+    let approvers = Some("g:risk".parse().unwrap());
+    let update = PolicyUpdate { read: Some(read.clone()), approvers, ..PolicyUpdate::default() };
+    cluster.govern(ADMIN, Change::SetPolicy { name: "p".into(), create: true, update }).unwrap();
+    for name in ["ada", "Admin", "bob-12ab", "cfo"] {
+        assert!(cluster.add_service(ada, name).unwrap_err().contains("choose another"), "{name}");
+    }
+
+    let job = cluster.add_service(ada, "job").unwrap();
+    assert!(!read.matches(&job));
+    cluster.add_service(job.id, "copy").unwrap_err();
+    let promote = Change::SetUser { name: "job".into(), groups: None, roles: Some(vec!["admin".into()]) };
+    cluster.govern(ADMIN, promote).unwrap_err();
+
+    let request = Change::Request { policy: "p".into(), path: "/".into(), reason: "work".into(), seconds: 60 };
+    cluster.govern(job.id, request.clone()).unwrap_err();
+    cluster.govern(ada, request).unwrap();
+    let approve = Change::Decide { id: 1, state: RequestState::Approved };
+    assert!(cluster.govern(job.id, approve).unwrap_err().contains("service user"));
+
+    let stranger = cluster.add(Principal { groups: vec!["risk".into()], ..local("sam", "admin", 1) });
+    cluster.govern(stranger, Change::RevokeServiceUser { user: job.id }).unwrap_err();
+    cluster.govern(ada, Change::RevokeServiceUser { user: SHARED_GATEWAY }).unwrap_err();
+    cluster.govern(ada, Change::RevokeServiceUser { user: job.id }).unwrap();
+    assert_eq!(cluster.add_service(ada, "job").unwrap().uids, job.uids);
 }
 
 #[test]
