@@ -3,6 +3,7 @@
 use weft_core::entry::Cred;
 use weft_core::governance::{Change, GovernAnswer, GovernAsk};
 use weft_core::level::FeatureLevel;
+use weft_core::refusal::Refusal;
 use weft_proto::pb::{self, keys_request::Ask};
 use weft_proto::trust::Credential;
 
@@ -76,6 +77,7 @@ impl Client {
             Ok(_) => return Err(Error::unexpected("a user query")),
             // A cluster with a node that lacks the request has none.
             Err(error) if is_too_new(&error) => Vec::new(),
+            Err(Error::Refused(Refusal::NotServed { .. })) => Vec::new(),
             Err(error) => return Err(error),
         };
 

@@ -117,7 +117,7 @@ pub(crate) fn logout(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     })?;
 
     let text =
-        format!("deleted context {name} and its credential; running mounts and your keys last until the sign-in ends");
+        format!("deleted context {name} and its credential; running mounts and your keys work while a sign-in lasts");
     output::done(json, json!({ "context": name }), text)
 }
 
