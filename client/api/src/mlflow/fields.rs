@@ -26,6 +26,25 @@ impl Fields {
         Ok(Fields(all))
     }
 
+    /// MLflow's client takes its login name for the author, and here that is the id of a key.
+    pub(super) fn with_user(mut self, key_id: &str, user: &str) -> Fields {
+        let rename = |claimed: Option<&mut Value>| {
+            if let Some(claimed) = claimed
+                && claimed.as_str().map(str::trim) == Some(key_id)
+            {
+                *claimed = Value::from(user);
+            }
+        };
+
+        rename(self.0.get_mut("user_id"));
+        for tag in self.0.get_mut("tags").and_then(Value::as_array_mut).into_iter().flatten() {
+            if tag.get("key").and_then(Value::as_str) == Some("mlflow.user") {
+                rename(tag.get_mut("value"));
+            }
+        }
+        self
+    }
+
     /// In a query every field is a list, and R sends a list of one as the value itself.
     fn all(&self, name: &str) -> &[Value] {
         match self.0.get(name).or_else(|| self.0.get(&camel_case(name))) {

@@ -22,7 +22,7 @@ const NO_MULTIPART: &str = "Multipart upload is not supported for the current ar
 
 pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str]) -> BoxFuture<'a, Result> {
     Box::pin(async move {
-        let caller = server.authenticate(call, HOW_TO_LOG_IN).await?.0;
+        let (caller, key_id) = server.authenticate(call, HOW_TO_LOG_IN).await?;
         let store = Tracking::new(caller.fs.clone(), server.roots.clone(), server.cache.clone());
         let key = call.argument(python_client::IDEMPOTENCY_KEY);
         let store = &if key.is_empty() { store } else { store.with_idempotency_key(&key) };
@@ -43,7 +43,7 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
             return Ok(redirect);
         }
 
-        let fields = Fields::of(call).await?;
+        let fields = Fields::of(call).await?.with_user(&key_id, &caller.name);
         let searched = search_root(store, route, &fields).await?;
         let answer = match route {
             ["experiments", action] => tracking::experiments(store, action, fields),
