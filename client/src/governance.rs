@@ -1,6 +1,7 @@
 //! Policies, requests for access, tenants, the audit trail and the catalog's store. They need
 //! [`crate::FeatureLevel::GOVERNANCE`]. `weft_dataops` has the same by path.
 
+pub use weft_core::access::guard::WriteRights;
 pub use weft_core::access::principal::Principal;
 use weft_core::entry::Cred;
 pub use weft_core::governance::audit::{AuditArchive, Event, Origin, action};
@@ -203,6 +204,20 @@ impl Volume {
         match self.ask(cred, VolumeAsk::Inspect(inos)).await? {
             GovernAnswer::Inspections(all) => Ok(all),
             _ => Err(unexpected()),
+        }
+    }
+
+    /// Predicts the caller's rights in a directory, without an audit record. Nodes before feature level 12 cannot tell,
+    /// which gives [`WriteRights::ALL`]: the servers decide each change in any case.
+    pub async fn write_rights(&self, cred: &Cred, dir: Ino) -> Result<WriteRights> {
+        if !self.is_live() {
+            return Ok(WriteRights::default());
+        }
+        match self.ask(cred, VolumeAsk::WriteRights(dir)).await {
+            Ok(GovernAnswer::WriteRights(rights)) => Ok(rights),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(WriteRights::ALL),
+            Err(error) => Err(error),
         }
     }
 

@@ -15,6 +15,7 @@ pub use weft_core::governance::protection::Protection;
 use weft_core::governance::{Expr, GovernAnswer, GovernAsk, Inspection, VolumeAsk};
 use weft_core::ids::Ino;
 use weft_core::name::Name;
+pub use weft_core::namespace::comments::Comment;
 pub use weft_core::namespace::snapshot::PinUsage;
 use weft_core::namespace::snapshot::{Snapshot, parse_pin_name};
 use weft_core::refusal::Refusal;
@@ -131,6 +132,44 @@ impl Volume {
     pub async fn protections(&self, cred: &Cred, dir: Ino) -> Result<Vec<Protection>> {
         match self.ask(cred, VolumeAsk::Protections(dir)).await {
             Ok(GovernAnswer::Protections(all)) => Ok(all),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Adds a comment to a version in a directory of releases. The servers set its author and time. Returns false, and
+    /// does nothing, without TLS or below feature level 12.
+    ///
+    /// # Errors
+    /// EACCES unless the caller may read the version; EROFS in a snapshot or a mirror; `TooLarge` beyond a limit.
+    pub async fn add_comment(&self, cred: &Cred, ledger: Ino, version: u64, comment: Comment) -> Result<bool> {
+        if !self.is_live() {
+            return Err(Refusal::ReadOnly.into());
+        }
+        if !self.client.is_authenticated() {
+            return Ok(false);
+        }
+
+        comment.check()?;
+        match self.ask(cred, VolumeAsk::Comment { ledger, version, comment: Box::new(comment) }).await {
+            Err(error) if is_too_new(&error) => Ok(false),
+            added => added.map(|_| true),
+        }
+    }
+
+    /// The comments that [`Volume::add_comment`] has added, oldest first.
+    ///
+    /// # Errors
+    /// EACCES unless the caller may read the version; ENOENT if that is retired or erased.
+    pub async fn comments(&self, cred: &Cred, ledger: Ino, version: u64) -> Result<Vec<Comment>> {
+        if !self.client.is_authenticated() {
+            return Ok(Vec::new());
+        }
+
+        let epoch = Some(self.epoch()).filter(|epoch| epoch.0 != 0);
+        match self.ask(cred, VolumeAsk::Comments { epoch, ledger, version }).await {
+            Ok(GovernAnswer::Comments(all)) => Ok(all),
             Ok(_) => Err(unexpected()),
             Err(error) if is_too_new(&error) => Ok(Vec::new()),
             Err(error) => Err(error),

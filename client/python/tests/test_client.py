@@ -187,6 +187,7 @@ def test_arguments_are_recorded_as_they_were_given(client, root, out):
     assert (copy.tags, copy.origin["version"], copy.external_inputs) == (["team=risk"], 1, ["hf://datasets/iris"])
 
     assert client.models.annotate(copy, metrics={"auc": 0.9}, message="Seen").annotations[0]["comment"] == "Seen"
+    assert client.models.comment(copy, "Agreed").annotations[1]["comment"] == "Agreed"
     assert [each.version for each in client.models.list(path, where="auc>0.5", tags={"team": "risk"})] == [2]
     assert client.models.prune(path, 0) == [1, 2]
 

@@ -145,6 +145,17 @@ impl Request<'_> {
                 Box::pin(self.register_at_source(group, cred, dir)).await.map(|()| GovernAnswer::Done)
             }
             VolumeAsk::DiscardInputs => Box::pin(self.discard_inputs(group, cred)).await.map(|()| GovernAnswer::Done),
+            VolumeAsk::Comment { ledger, version, comment } => {
+                Box::pin(self.comment(group, cred, ledger, version, comment)).await.map(|()| GovernAnswer::Done)
+            }
+            VolumeAsk::Comments { epoch, ledger, version } => {
+                let list = |judge: &mut Judge<'_>| judge.comments(epoch, ledger, version);
+                group.read(|view| self.judging(view, cred, list)).await?.map(GovernAnswer::Comments)
+            }
+            VolumeAsk::WriteRights(dir) => {
+                let find = |judge: &mut Judge<'_>| judge.write_rights(dir);
+                group.read(|view| self.judging(view, cred, find)).await?.map(GovernAnswer::WriteRights)
+            }
             VolumeAsk::HoldPin { id, holder } => {
                 Box::pin(self.hold_pin(group, PinId { uid: cred.uid, id }, holder)).await.map(|()| GovernAnswer::Done)
             }

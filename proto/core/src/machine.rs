@@ -203,6 +203,9 @@ fn apply_own<'a>(
         Command::Step(Step::ReapOrphans { volume, inos }) => {
             return step_on(view, now, *volume, |tx| step::reap(tx, inos));
         }
+        Command::Step(Step::Comment { volume, dir, comment }) => {
+            return step_on(view, now, *volume, |tx| crate::namespace::comments::add(tx, *dir, comment));
+        }
         Command::Step(Step::FinishCut { volume, ino }) => {
             return step_on(view, now, *volume, |tx| step::finish_truncation(tx, *ino));
         }

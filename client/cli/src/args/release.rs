@@ -187,9 +187,12 @@ Examples:
     /// Add metrics, tags or a comment to a version, which itself stays sealed
     ///
     /// `show`, `list`, `diff` and the console include them. A metric takes the place of an earlier one with its name.
+    /// Any reader may add a comment alone, and the servers verify its author.
     #[command(after_help = "\
 Example:
-  weft model annotate /models/churn@7 --metric live_auc=0.87 --tag approved -m 'One week of traffic'")]
+  weft model annotate /models/churn@7 --metric live_auc=0.87 --tag approved -m 'One week of traffic'
+  weft model comment /models/churn@7 -m 'Recall is low in the north'")]
+    #[command(visible_alias = "comment")]
     #[command(group(clap::ArgGroup::new("content").required(true).multiple(true)))]
     Annotate {
         /// REF is a version, an alias or `latest`

@@ -66,12 +66,11 @@ impl From<AccessRequest> for Request {
     }
 }
 
-/// Asks to read a path or `PATH@VERSION`. Makes one request for each policy that denies it, and at least one.
-pub async fn create(fs: &Fs, path: &str, reason: &str, duration: Duration) -> Result<Vec<Request>> {
+/// The policies that keep the caller from reading a path or `PATH@VERSION`. Fails if there is none to ask for.
+pub async fn denying_policies(fs: &Fs, path: &str) -> Result<Vec<String>> {
     let path = path::normalize(path)?;
     let known = governance(fs).await?;
     let caller = access::caller(&known)?;
-    let seconds = duration.as_secs().try_into().unwrap_or(u32::MAX);
 
     let dir = origins::resolve(fs, &path).await?;
     // The catalog knows policies below one that already hides the path.
@@ -90,6 +89,16 @@ pub async fn create(fs: &Fs, path: &str, reason: &str, duration: Duration) -> Re
         let next = "if you cannot read it, its file permissions deny that: ask its owner";
         return Err(Error::Invalid(format!("no policy keeps you from reading {path}; {next}")));
     }
+    Ok(denying)
+}
+
+/// Asks to read a path or `PATH@VERSION`. Makes one request for each policy that denies it, and at least one.
+pub async fn create(fs: &Fs, path: &str, reason: &str, duration: Duration) -> Result<Vec<Request>> {
+    let path = path::normalize(path)?;
+    let known = governance(fs).await?;
+    let caller = access::caller(&known)?;
+    let seconds = duration.as_secs().try_into().unwrap_or(u32::MAX);
+    let denying = Box::pin(denying_policies(fs, &path)).await?;
 
     for policy in denying.iter().cloned() {
         fs.client().govern(Change::Request { policy, path: path.clone(), reason: reason.into(), seconds }).await?;

@@ -61,6 +61,13 @@ impl Releases {
         self.rollback_from(path, alias, None).await
     }
 
+    /// The version that [`Releases::rollback`] would return to, if there is one.
+    pub async fn rollback_target(&self, path: &str, alias: &str) -> Result<Option<u64>> {
+        let ledger = self.ledger(path).await?;
+        let current = ledger.alias(alias).await?;
+        undo_target(&ledger, alias, current).await
+    }
+
     /// As [`Releases::rollback`], but only while the alias points to `expect`.
     pub async fn rollback_from(&self, path: &str, alias: &str, expect: Option<u64>) -> Result<AliasChange> {
         let ledger = self.ledger(path).await?;

@@ -49,9 +49,20 @@ pub struct Annotation {
     /// MLflow's stage.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stage: Option<String>,
+    /// Whether the servers vouch for its author and time. It is never read from a file, which any publisher can write.
+    #[serde(skip_deserializing, skip_serializing_if = "std::ops::Not::not")]
+    pub verified: bool,
 }
 
 impl Annotation {
+    fn is_only_comment(&self) -> bool {
+        self.metrics.is_empty()
+            && self.tags.is_empty()
+            && self.labels.is_empty()
+            && self.description.is_none()
+            && self.stage.is_none()
+    }
+
     /// What it says beside its metrics and tags, as phrases.
     pub fn remarks(&self) -> Vec<String> {
         let label = |(key, value): (&String, &Option<String>)| match value {
@@ -136,7 +147,8 @@ impl Releases {
         Ok(Info::read_with_provenance(&self.fs, &release.directory()).await?.1)
     }
 
-    /// Adds an annotation to a version, which needs the right to publish there. Also returns warnings.
+    /// Adds an annotation to a version. Any reader may add a comment; the rest needs the right to publish there. Also
+    /// returns warnings.
     pub async fn annotate(&self, reference: &Reference, mut annotation: Annotation) -> Result<(Details, Vec<String>)> {
         manifest::check_metrics(&annotation.metrics)?;
         annotation.tags = annotation.tags.iter().map(|tag| tag.trim().into()).collect();
@@ -149,19 +161,23 @@ impl Releases {
         let version = ledger.resolve(&reference.at).await?;
         // Nothing is added to a version that is closed to this user.
         ledger.digest(version).await?;
-        annotation.author = user_name(&self.fs).await?;
-
-        loop {
-            annotation.time = manifest::now();
-            let appended = ledger.append_annotation(version, &annotation).await;
-            let was_created = matches!(appended.as_ref().err().and_then(Error::refusal), Some(Refusal::Exists { .. }));
-            if !lost_race(&appended) && !was_created {
-                appended?;
-                break;
-            }
-        }
 
         let mut warnings = Vec::new();
+        let commented = match annotation.is_only_comment() {
+            true => Box::pin(ledger.add_comment(version, &annotation.comment)).await,
+            false => Ok(false),
+        };
+        match commented {
+            Ok(true) => {}
+            Ok(false) => ledger.store_annotation(version, &mut annotation).await?,
+            // A publisher has more room in the file.
+            Err(limit) if matches!(limit.refusal(), Some(Refusal::TooLarge { .. })) => {
+                warnings.push(format!("the comment's author is not verified: {limit}"));
+                permitted(ledger.store_annotation(version, &mut annotation).await)?.ok_or(limit)?;
+            }
+            Err(error) => return Err(error),
+        }
+
         if !annotation.tags.is_empty() {
             warnings = Catalog::new(self.fs.clone()).refresh_version(&ledger.path, version).await;
         }
@@ -175,10 +191,11 @@ impl Ledger {
         let release = Release { path: self.path.clone(), aliases, info: Info { version, ..info } };
 
         let annotations = permitted(self.annotations(version).await)?.unwrap_or_default();
+        let annotations = Box::pin(self.with_comments(version, annotations)).await?;
         Ok(Details { release, provenance, annotations })
     }
 
-    /// Oldest first.
+    /// Oldest first, without the verified comments.
     pub(crate) async fn annotations(&self, version: u64) -> Result<Vec<Annotation>> {
         let (text, _) = self.read_annotations(version).await?;
 
@@ -219,6 +236,20 @@ impl Ledger {
             // A file that has been replaced may be reclaimed between the two requests.
             if let Some(text) = optional(read.await.at(&path))? {
                 return Ok((text, Expect::Entry((&found).into())));
+            }
+        }
+    }
+
+    async fn store_annotation(&self, version: u64, annotation: &mut Annotation) -> Result<()> {
+        annotation.author = user_name(&self.fs).await?;
+        annotation.verified = false;
+
+        loop {
+            annotation.time = manifest::now();
+            let appended = self.append_annotation(version, annotation).await;
+            let was_created = matches!(appended.as_ref().err().and_then(Error::refusal), Some(Refusal::Exists { .. }));
+            if !lost_race(&appended) && !was_created {
+                return appended;
             }
         }
     }

@@ -2,6 +2,7 @@
 
 mod alias;
 mod annotate;
+mod comments;
 mod commit;
 pub(crate) mod content;
 mod dependents;

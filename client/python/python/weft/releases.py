@@ -209,6 +209,10 @@ class Releases:
         _warn(messages)
         return self._release(annotated)
 
+    def comment(self, release: Path | Release, message: str) -> Release:
+        """Comments on a version. Any reader may, and the servers verify the author."""
+        return self.annotate(release, message=message)
+
     def prune(
         self, path: Path, keep: int, *, older_than: timedelta | None = None, dry_run: bool = False
     ) -> builtins.list[int]:

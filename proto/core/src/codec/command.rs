@@ -132,6 +132,7 @@ code_enum!(Step {
     182 => Rebind { volume, change },
     183 => Restrict { volume, list },
     115 => EraseFiles { volume, files },
+    247 => Comment { volume, dir, comment },
     116 => KeepTombstone(tombstone),
     190 => Image(step),
     200 => Mirror { volume, step },

@@ -22,6 +22,7 @@ use super::wire::Code;
 use super::{decode, encode, encode_born, encode_gone};
 use crate::access::Acl;
 use crate::access::capability::Capability;
+use crate::access::guard::WriteRights;
 use crate::access::guard::{
     ComparedFile, CopySearch, DirLookup, ErasedPage, FoundVersion, Junction, Junctions, LiftAsk, Product, RunCopies,
     SourceCopies, Tombstone, VersionPath, VersionTrace,
@@ -65,6 +66,7 @@ use crate::name::{Name, XattrName};
 use crate::namespace::atime::Access;
 use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding};
 use crate::namespace::clone::{FlattenProgress, Origin};
+use crate::namespace::comments::Comment;
 use crate::namespace::compact::Piece;
 use crate::namespace::fence::{Fence, FencedCommand};
 use crate::namespace::inode::*;
@@ -163,7 +165,7 @@ fn formats() -> Vec<Format> {
         Bindings Bound Caller CatalogEntry Change Check Checked ChunkId ChunkKey ChunkRef ClusterMap Command Commit
         CommonSnapshot Counters Cred Deleted Delta DeltaBatch DeltaCursor Description DestinationState Digest Directory
         Dirent Done Entry Erasure Event Expect Expr Extension Extent ExtentBody Fault FileMetadata FlattenProgress
-        FailedAttempt
+        Comment FailedAttempt WriteRights
         GovernAnswer GovernAsk Grant Group Guard Head HeldLeases Hello Holder ImageAsk ImagePage ImagePart ImageReply
         ImageStep Import Inode Inspection Intake Invitation KeptPath KeyCommand KeyTerms Kind Labels Layout LazyMirror
         MarkedView Patch Withdrawal

@@ -3,7 +3,7 @@
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
 use crate::access::guard::{
     ComparedFile, CopySearch, DirLookup, ErasedPage, FoundVersion, Junction, Junctions, LiftAsk, Product, RunCopies,
-    SourceCopies, Tombstone, VersionPath, VersionTrace,
+    SourceCopies, Tombstone, VersionPath, VersionTrace, WriteRights,
 };
 use crate::governance::audit::{AuditArchive, Event, RingDates, RingIndex};
 use crate::governance::catalog::{CatalogEntry, ReplacedVolume};
@@ -20,6 +20,7 @@ use crate::governance::{
     Rules, Tenant, TenantUpdate, VolumeAsk,
 };
 use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding};
+use crate::namespace::comments::Comment;
 use crate::namespace::labels::{Attachment, Guard};
 use crate::namespace::lease::Room;
 use crate::namespace::restrictions::{Inherited, Restriction, RestrictionSummary};
@@ -27,6 +28,8 @@ use crate::namespace::snapshot::{PinUsage, SnapshotHold};
 
 code_struct!(Rules { version, policies, grants, users, tenants, allocations });
 code_struct!(Policy { name, tenant, read, write, approvers, audit_only });
+code_struct!(Comment { id, after, time, author, text });
+code_struct!(WriteRights { is_mutable, passes_policies, passes_permissions, is_owner });
 code_struct!(Grant { request, user, policy, until });
 code_struct!(Membership { user, groups, roles });
 code_struct!(Tenant { id, name, bytes, weight, max_bandwidth, max_ops });
@@ -148,6 +151,9 @@ code_enum!(VolumeAsk {
     55 => EndHolds(tree),
     56 => KeepsInputs(epoch),
     57 => DiscardInputs,
+    247 => Comment { ledger, version, comment },
+    248 => Comments { epoch, ledger, version },
+    249 => WriteRights(dir),
     65 => MayHaveDependent { path, version, digest },
     90 => Governing { epoch, inos },
     91 => Inherit { dir, inherited },
@@ -202,6 +208,8 @@ code_enum!(GovernAnswer {
     51 => RemoteDependents(dependents),
     52 => PinUsage { users, next },
     56 => KeepsInputs(keeps),
+    248 => Comments(all),
+    249 => WriteRights(rights),
     65 => MayHaveDependent(may),
     140 => Uncovered(policies),
     181 => Namesakes(policies),

@@ -20,6 +20,7 @@ use crate::access::principal::Principal;
 use crate::codec::{self, CodecError};
 use crate::ids::{Epoch, Ino, SlotId, SpaceId, TenantId, VolumeId};
 use crate::name::Name;
+use crate::namespace::comments::Comment;
 use crate::namespace::inode::{Attr, SlotRef};
 use crate::namespace::restrictions::Inherited;
 use crate::namespace::snapshot::PinUsage;
@@ -158,6 +159,12 @@ pub enum VolumeAsk {
     RegisterAtSource(Ino),
     /// `Done`. Lets a mirror drop the inputs that stall it. Superuser only; needs feature level 12.
     DiscardInputs,
+    /// `Done`. Adds a comment to a version that the caller may read. Needs feature level 12.
+    Comment { ledger: Ino, version: u64, comment: Box<Comment> },
+    /// `Comments`, of a version that the caller may read. Nodes before feature level 12 lack it.
+    Comments { epoch: Option<Epoch>, ledger: Ino, version: u64 },
+    /// `WriteRights`. It is not audited, and needs no permission. Nodes before feature level 12 lack it.
+    WriteRights(Ino),
     /// `Done`. Holds a snapshot for a release. The caller may read the inode `input` in it, or owns or governs the
     /// volume. Needs feature level 12.
     HoldSnapshot { epoch: Epoch, input: Ino, holder: ReleaseIdentity },
@@ -276,6 +283,10 @@ pub enum GovernAnswer {
     PinUsage { users: Vec<PinUsage>, next: Bytes },
     /// Whether there is a pin or a hold whose release is not proven gone.
     KeepsInputs(bool),
+    /// Oldest first.
+    Comments(Vec<Comment>),
+    /// Those of the caller.
+    WriteRights(crate::access::guard::WriteRights),
     /// As the request describes them.
     Volumes(Vec<VolumeId>),
     /// The path of each in its volume, and its change in words.

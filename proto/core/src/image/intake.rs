@@ -336,6 +336,7 @@ pub fn is_write(command: &Command) -> bool {
         Command::Site(command) => changes_cluster_state(command),
         Command::Op { op, .. } => !matches!(op, Op::Share { .. } | Op::Lock { .. } | Op::Held { .. }),
         Command::SetQuota { .. }
+        | Command::Step(Step::Comment { .. })
         | Command::SetSoftLimits { .. }
         | Command::Step(Step::Restrict { .. } | Step::EraseFiles { .. } | Step::KeepTombstone(_))
         | Command::Step(Step::Rebind { .. } | Step::Mirror { .. } | Step::HoldSnapshot { .. }) => true,

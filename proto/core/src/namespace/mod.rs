@@ -7,6 +7,7 @@ pub mod atime;
 pub mod audit;
 pub mod bindings;
 pub mod clone;
+pub mod comments;
 pub mod compact;
 mod ended;
 pub(crate) mod fail;

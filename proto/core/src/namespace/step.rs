@@ -133,6 +133,15 @@ pub enum Step {
         /// At most [`super::restrictions::MAX_BATCH`].
         files: Vec<crate::access::guard::ComparedFile>,
     },
+    /// Adds a [comment](super::comments) to a version.
+    Comment {
+        /// The version's volume.
+        volume: VolumeId,
+        /// Its directory.
+        dir: Ino,
+        /// With the author that the leader has verified.
+        comment: Box<super::comments::Comment>,
+    },
     /// One step of a backup or an import ([`crate::image`]).
     Image(Box<crate::image::intake::ImageStep>),
     /// Notes how much of its source's restrictions a mirror has merged.

@@ -6,11 +6,13 @@ use weft_core::ids::Ino;
 use weft_core::level::FeatureLevel;
 use weft_core::limits::{MAX_PUT_FILES, MAX_SEAL_ENTRIES};
 use weft_core::name::XattrName;
+use weft_core::namespace::comments::Comment;
 use weft_core::namespace::inode::{Attr, Digest, ExtentBody, Kind};
 use weft_core::namespace::op::{AllocateMode, Op, RenameMode, SetAttr, XattrMode};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Found, Query};
 use weft_core::namespace::snapshot::{pin_name, pin_usage};
+use weft_core::namespace::step::Step;
 use weft_core::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
 use weft_core::refusal::Refusal;
 
@@ -104,6 +106,31 @@ fn published() -> Published {
     attr(group.ask(seal(version, &[("sub", &sealed)])));
     attr(group.ask(switch(ledger, "1", Expect::Absent, moved(ROOT, "staged"))));
     Published { group, models, ledger, version, sub, file: file.ino }
+}
+
+#[test]
+fn comments_are_bounded_for_each_author_and_closed_to_clients() {
+    let Published { mut group, models, version, .. } = published();
+    group.own(Command::RaiseFeatureLevel(FeatureLevel::REFERENCES.0)).reply.unwrap();
+    let mut add = |dir: Ino, author: &str, id: u64| {
+        let mut comment = Comment::default();
+        comment.author = author.into();
+        comment.id = id;
+        group.own(Command::Step(Step::Comment { volume: VOLUME, dir, comment: Box::new(comment) })).reply
+    };
+
+    // The second round consists of retries.
+    for id in (0..64).chain(0..64) {
+        add(version, "ada", id).unwrap();
+    }
+    assert!(matches!(add(version, "ada", 64), Err(Refusal::TooLarge { .. })));
+    add(version, "ben", 0).unwrap();
+    assert_eq!(add(models, "ben", 0), Err(Refusal::NoEntry));
+
+    let name = XattrName::parse("weft.comment.0000").unwrap();
+    assert!(group.query(Query::GetXattr { ino: version, name: name.clone() }).is_err());
+    assert!(group.ask(Op::SetXattr { ino: models, name, value: Bytes::new(), mode: XattrMode::Set }).is_err());
+    group.check();
 }
 
 #[test]

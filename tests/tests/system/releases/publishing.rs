@@ -267,6 +267,10 @@ fn annotations_from_many_authors_count_in_listings_and_end_with_their_version() 
     );
     assert_eq!(shell.json("weft --credential reader model show /m@1 --json"), first);
     shell.fails("weft --credential reader model annotate /m@1 --metric loss=0", "permission denied");
+    let commented = shell.json("weft --credential reader model comment /m@3 -m Biased --json");
+    assert_eq!(commented["annotations"][1]["author"], "reader");
+    assert_eq!(commented["annotations"][1]["verified"], true);
+    shell.fails("weft --credential reader model comment /m@3 -m \"$(seq 3000)\"", "the comment");
     shell.fails("weft --credential reader model publish f /m --dry-run", "permission denied");
     assert_eq!(shell.run("weft model retire /m@1 >&2; weft ls /m/.staging"), "annotations-3.jsonl");
 }

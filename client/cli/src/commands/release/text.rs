@@ -109,6 +109,8 @@ pub(super) fn details(details: &Details, moved: &BTreeMap<String, String>) -> St
 fn annotation(annotation @ Annotation { time, author, metrics, tags, .. }: &Annotation) -> String {
     let metrics = metrics.iter().map(|(name, value)| format!("{name}={value}"));
     let parts = metrics.chain(tags.iter().map(|tag| format!("tag {tag}"))).chain(annotation.remarks());
+    // The mark comes first, and a claimed time cannot imitate it.
+    let time = if annotation.verified { format!("(verified) {time}") } else { time.replace('(', "") };
     format!("{time} by {author}: {}", parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", "))
 }
 

@@ -6,6 +6,7 @@
 
 mod below;
 mod callers;
+mod comments;
 mod copies;
 mod edit;
 mod erased;
@@ -27,6 +28,7 @@ mod scope;
 mod search;
 mod staging;
 mod versions;
+mod write_rights;
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -70,6 +72,7 @@ pub(crate) use requests::check_write_back;
 pub use requests::target_of;
 pub use runs::{CopySearch, FoundCopies, ModelDocuments, RunCopies, find_copies, model_documents};
 pub use versions::{FoundVersion, Tombstone, VersionPath, VersionSearch, find_version};
+pub use write_rights::WriteRights;
 
 /// The sender of a request.
 #[derive(Clone, Copy)]
