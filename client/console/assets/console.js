@@ -44,6 +44,8 @@ function countSelected({ target }) {
 
   const count = boxes.filter((box) => box.checked).length;
   document.querySelectorAll("[data-selected]").forEach((button) => (button.disabled = count === 0));
+  const change = document.querySelector("[data-selected][formmethod]");
+  if (change) change.hidden = boxes.some((box) => box.checked && "readonly" in box.dataset);
   compare.textContent = count ? `Compare ${count}` : "Compare";
   compare.classList.toggle("primary", count > 0);
 }
@@ -55,10 +57,10 @@ document.addEventListener("change", ({ target }) => {
   if (target.matches("[data-eager] :is(select, [type=checkbox])")) target.form.requestSubmit();
 });
 
-// Pointing at a run in a legend fades the other runs in all plots.
+// Pointing at a run in a legend or in parallel coordinates fades the other runs in all plots.
 document.addEventListener("pointerover", ({ target }) => {
-  const nth = target.closest?.(".keys [data-nth]")?.dataset.nth;
-  for (const line of document.querySelectorAll("polyline[data-nth]")) {
+  const nth = target.closest?.(":is(.keys, .parallel) [data-nth]")?.dataset.nth;
+  for (const line of document.querySelectorAll("svg [data-nth]")) {
     line.classList.toggle("faded", nth !== undefined && line.dataset.nth !== nth);
   }
 });

@@ -13,6 +13,7 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use weft_client::fs::Fs;
@@ -49,6 +50,32 @@ impl User {
     pub(crate) fn after(&self, result: Result<String, impl Into<Error>>, to: &str) -> Redirect {
         *self.notice.lock() = Some(result.map_err(|error| error.into().message));
         Redirect::to(to)
+    }
+
+    /// As [`User::after`], for work that may outlast the request. It goes on then, and the page says `unfinished`.
+    pub(crate) async fn after_task(
+        &self,
+        work: BoxFuture<'static, weft_dataops::Result<String>>,
+        unfinished: &str,
+        to: &str,
+    ) -> Redirect {
+        let user = self.clone();
+        let task = tokio::spawn(async move {
+            let done = work.await;
+            if let Err(error) = &done {
+                tracing::warn!(%error, user = %user.session.user, "a change in the console failed");
+            }
+            // The user's connection must outlive the work.
+            drop(user);
+            done
+        });
+
+        let result = match timeout(PAGE_TIMEOUT * 3 / 4, task).await {
+            Ok(Ok(done)) => done.map_err(Error::from),
+            Ok(Err(panic)) => Err(Error::new(StatusCode::INTERNAL_SERVER_ERROR, panic)),
+            Err(_) => Err(Error::new(StatusCode::ACCEPTED, unfinished)),
+        };
+        self.after(result, to)
     }
 }
 
@@ -116,6 +143,7 @@ pub(crate) async fn require_user(State(app): State<App>, request: Request, next:
     };
 
     if let Some(page) = response.extensions_mut().remove::<Page>() {
+        let page = if app.monitor.is_standby() { page.on_standby() } else { page };
         let shown = waiting.is_some().then(|| app.cookies.clear(Cookie::Notice));
         return (response.status(), shown, layout::frame(&page, &user.session, waiting)).into_response();
     }

@@ -2,6 +2,8 @@
 
 /// Rounding the ends outwards may add one.
 const USUAL_INTERVALS: f64 = 5.0;
+/// A parameter whose values differ by this factor, such as a learning rate, gets a log scale.
+const LOG_RATIO: f64 = 30.0;
 
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Scale {
@@ -18,6 +20,11 @@ pub(crate) struct Axis {
 }
 
 impl Scale {
+    pub(crate) fn suiting(values: &[f64]) -> Scale {
+        let low = values.iter().copied().fold(f64::MAX, f64::min);
+        if low > 0.0 && values.iter().any(|value| *value >= low * LOG_RATIO) { Scale::Log } else { Scale::Linear }
+    }
+
     pub(crate) fn admits(self, value: f64) -> bool {
         self.apply(value).is_finite()
     }

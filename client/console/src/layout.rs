@@ -53,6 +53,12 @@ impl Page {
         Page { is_live: true, ..self }
     }
 
+    /// The style sheet hides the forms that a standby refuses.
+    pub(crate) fn on_standby(self) -> Page {
+        let body = html! { p.banner.warn { "This cluster is a read-only standby." } div.standby { (self.body) } };
+        Page { body, ..self }
+    }
+
     /// It takes the whole width of the window.
     pub(crate) fn wide(self) -> Page {
         Page { is_wide: true, ..self }

@@ -10,9 +10,11 @@ mod layout;
 mod markdown;
 mod monitor;
 mod pages;
+mod parallel;
 mod params;
 pub mod parquet;
 mod plot;
+mod rights;
 mod server;
 mod session;
 mod sign_in;
@@ -198,6 +200,7 @@ fn router(app: App) -> Router {
         .route("/streams/{topic}", get(streams::show))
         .route("/files/", get(files::browse))
         .route("/files/{*path}", get(files::browse).post(files::restore))
+        .route("/sharing/{*path}", get(pages::sharing::show).post(pages::sharing::change))
         .route("/raw/{*path}", get(files::raw))
         .route("/catalog", get(catalog::search))
         .route("/catalog/", get(catalog::show).post(catalog::request))
@@ -210,6 +213,7 @@ fn router(app: App) -> Router {
         .route("/runs", get(runs::of_all).post(edit::set_deleted))
         .route("/runs/{id}", get(run::show).post(edit::set_deleted))
         .route("/runs/{id}/text", post(edit::set_text))
+        .route("/runs/{id}/register", post(pages::tracking::register::send))
         .route("/compare", get(compare::show))
         .route("/requests", get(governance::requests).post(governance::decide))
         .route("/policies", get(governance::policies).post(pages::strict::create_policy))

@@ -67,6 +67,17 @@ impl Monitor {
         state.clone().expect("it was waited for")
     }
 
+    /// False until the cluster has answered.
+    pub(crate) fn is_standby(&self) -> bool {
+        self.state.borrow().as_ref().is_some_and(|state| state.standby_of().is_some())
+    }
+
+    /// Whether the servers take comments from readers.
+    pub(crate) fn has_comments(&self) -> bool {
+        let level = self.state.borrow().as_ref().and_then(|state| weft_client::cluster_level(&state.reports));
+        level.is_none_or(|level| level >= weft_client::FeatureLevel::REFERENCES)
+    }
+
     /// Oldest first.
     pub(crate) fn rates(&self) -> Vec<Rates> {
         self.rates.lock().iter().copied().collect()

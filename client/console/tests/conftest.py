@@ -71,6 +71,7 @@ class Mlflow:
 
     def __init__(self, api):
         key = new_key("admin")
+        self.key_id = key["access_key"]
         self.api = f"{api}/mlflow/api/2.0"
         self.authorization = "Basic " + base64.b64encode(f"{key['access_key']}:{key['secret_key']}".encode()).decode()
 

@@ -35,6 +35,7 @@ PAGES = {
     "/releases/models/unborn": "no versions",
     "/catalog/models/churn": "log_loss",
     "/releases/reports/churn": "model, version 2",
+    "/sharing/models/churn": "owner",
     "/requests": "Requests",
     "/policies": "can be read by admin",
     "/audit?path=/risk": "policy-attached",
@@ -96,6 +97,10 @@ def test_runs_are_filtered_sorted_and_compared(sign_in, ids):
     page.get_by_role("button", name="Compare 2").click()
     expect(page.locator(".differs th")).to_have_text(["depth"])
     expect(page.locator("[data-across=step] polyline")).to_have_count(2)
+    expect(page.locator("[data-across=step] line")).to_have_count(1)
+    expect(page.locator(".undefined")).to_have_text("NaN at step 1")
+    expect(page.locator(".parallel .name")).to_have_text(["depth", "loss"])
+    expect(page.locator(".parallel polyline")).to_have_count(2)
     assert "csrf" not in page.url
 
     page.wait_for_load_state()
@@ -107,9 +112,10 @@ def test_runs_are_filtered_sorted_and_compared(sign_in, ids):
 
 def test_runs_are_edited_deleted_and_restored(sign_in, mlflow):
     experiment = mlflow.post("experiments/create", name="scratch")["experiment_id"]
-    runs = [mlflow.run(experiment, name, {}, []) for name in ("first", "second")]
+    runs = [mlflow.run(experiment, name, {}, [], {"mlflow.user": mlflow.key_id}) for name in ("first", "second")]
     page = sign_in("admin")
     page.goto(f"/runs/{runs[0]}")
+    expect(page.get_by_role("row", name="mlflow.user")).to_contain_text("admin")
     page.get_by_text("Edit", exact=True).click()
     page.get_by_label("Name").fill("baseline")
     page.get_by_label("Description").fill("**Keep** it")
@@ -136,6 +142,9 @@ def test_links_lead_from_data_to_run_to_model_and_back(sign_in, ids, api):
     for button, notice in (("Delete this run", "deleted"), ("Restore this run", "restored")):
         page.get_by_role("button", name=button).click()
         expect(page.get_by_role("status")).to_contain_text(notice)
+    page.get_by_label("Register as").fill("demand")
+    page.get_by_role("button", name="Register model").click()
+    expect(page.get_by_role("link", name="demand, version 1")).to_be_visible()
     page.get_by_role("link", name="/datasets/sales@1").click()
     expect(page.locator("h1")).to_have_text("/datasets/sales")
 
@@ -185,6 +194,7 @@ def test_a_user_asks_for_data_and_previews_it(sign_in):
 
 
 def test_a_model_is_promoted_and_rolled_back_but_not_from_a_stale_page(sign_in):
+    sh("for version in 1 2; do weft model alias /models/churn champion $version; done")
     pages = [sign_in("admin") for _ in range(3)]
     for page in pages:
         page.goto("/releases/models/churn")
@@ -204,15 +214,19 @@ def test_a_model_is_promoted_and_rolled_back_but_not_from_a_stale_page(sign_in):
     expect(fresh.frame_locator("iframe").get_by_text("Down to 4.2%.")).to_be_visible()
 
 
-def test_a_comment_stays_text_and_joins_the_annotations(sign_in):
+def test_a_reader_may_only_comment_and_the_comment_stays_text(sign_in):
     sh("weft model annotate /models/churn@3 --metric live_auc=0.5 --tag checked")
-    page = sign_in("admin")
+    sh("weft user add rita --uids 4321 --gids 4321")
+    page = sign_in("rita")
+    for path in ("/volumes/root", "/sharing/models/churn", "/catalog/datasets"):
+        assert page.goto(path).ok and page.locator("main button").count() == 0, path
     page.goto("/releases/models/churn?v=3")
+    expect(page.locator("main form button")).to_have_text(["Add comment"])
     page.get_by_label("Comment").fill("<b>Too deep</b>")
     page.get_by_role("button", name="Add comment").click()
-    for text in ("<b>Too deep</b>", "live_auc=0.5"):
+    for text in ("<b>Too deep</b>", "live_auc=0.5", "rita verified"):
         expect(page.get_by_role("cell", name=text)).to_be_visible()
-    assert "by admin: <b>Too deep</b>" in sh("weft model show /models/churn@3")
+    assert "by rita: <b>Too deep</b>" in sh("weft model show /models/churn@3")
 
 
 def test_a_preview_shows_nanosecond_times_from_a_brotli_file(sign_in, tmp_path):
@@ -254,6 +268,15 @@ def test_a_deleted_file_is_restored_from_its_page_in_a_snapshot(sign_in):
     page.get_by_role("button", name="Restore this file").click()
     expect(page.get_by_role("status")).to_contain_text("Restored from the snapshot kept")
     assert sh("weft cat /experiments/notes").strip() == "draft"
+
+    sh("mkdir plans; touch plans/q1; weft put -r plans /plans; weft user add sam --uids 4322 --gids 4322")
+    page.goto("/files/plans")
+    page.get_by_role("link", name="Sharing").click()
+    page.get_by_label("Share with").fill("u:sam")
+    page.get_by_role("button", name="Share").click()
+    with page.expect_navigation():
+        page.get_by_role("row", name="u:sam").get_by_role("button", name="Remove").click()
+    assert "u:sam" not in sh("weft share /plans")
 
 
 def test_weft_ui_needs_its_token(browser):

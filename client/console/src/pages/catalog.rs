@@ -108,6 +108,8 @@ async fn request_form(user: &User, fs: &Fs, path: &str) -> Result<Markup> {
                     a href="/requests" { "Your request " (request.id) }
                     " waits for the approvers of policy " (request.policy) "."
                 }
+            } @else if let Err(why) = Box::pin(requests::denying_policies(fs, path)).await {
+                p.muted { (why) }
             } @else {
                 form.row method="post" {
                     (csrf(&user.session))

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use axum::body::Body;
 use axum::http::Uri;
@@ -15,10 +15,11 @@ use weft_client::fs::{self, Fs};
 use weft_client::{Dirent, Flags, Ino, Kind, Name, Refusal, Resolved};
 use weft_listener::start_download;
 
-use super::{path_of, preview};
+use super::{path_of, preview, sharing};
 use crate::auth::User;
 use crate::error::Result;
 use crate::layout::{Page, bytes, csrf, empty, table, tag, time, url};
+use crate::rights;
 
 const PAGE_ENTRIES: u32 = 200;
 const PIECE_BYTES: u64 = 1 << 20;
@@ -55,21 +56,37 @@ pub(crate) async fn browse(Extension(user): Extension<User>, Extension(fs): Exte
 
     let title = path.file_name().map_or("Files".into(), OsStr::to_string_lossy);
     let is_in_snapshot = !resolved.volume.is_live() && !resolved.volume.is_snapshot_dir();
-    let body = html! { (breadcrumbs(&path)) @if is_in_snapshot { (restore_form(&user, &resolved)) } (content) };
+    let body = html! {
+        (breadcrumbs(&path)) @if is_in_snapshot { (restore_form(&user, &fs, &path, &resolved).await?) } (content)
+    };
     Ok(Page::new("/files/", title, body))
 }
 
-fn restore_form(user: &User, resolved: &Resolved) -> Markup {
-    html! {
+/// A path in a snapshot, without `.snapshot/NAME`.
+fn live_path(path: &Path) -> PathBuf {
+    let is_ordinary = |name: &&OsStr| name.as_bytes() != b".snapshot";
+    path.iter().take_while(is_ordinary).chain(path.iter().skip_while(is_ordinary).skip(2)).collect()
+}
+
+/// A user who may not write at the original path must name another.
+async fn restore_form(user: &User, fs: &Fs, path: &Path, resolved: &Resolved) -> Result<Markup> {
+    let mut dir = live_path(path);
+    if resolved.found.kind != Kind::Directory {
+        dir.pop();
+    }
+    let needs_target = !rights::at(fs, &dir).await?.may_write();
+    let hint = if needs_target { "a path of yours" } else { "its own path" };
+
+    Ok(html! {
         form.row method="post" {
             (csrf(&user.session))
-            label { "Restore to" input name="to" placeholder="its own path"; }
+            label { "Restore to" input name="to" placeholder=(hint) required[needs_target]; }
             label { input type="checkbox" name="overwrite"; " Replace changed files" }
             button.primary {
                 "Restore this " @if resolved.found.kind == Kind::Directory { "directory" } @else { "file" }
             }
         }
-    }
+    })
 }
 
 #[derive(serde::Deserialize)]
@@ -131,6 +148,7 @@ async fn listing(fs: &Fs, path: &Path, dir: &Resolved, after: Option<&str>) -> R
     Ok(html! {
         p.row {
             @if dir.found.flags().has(Flags::LEDGER) { a.button href=(url("/releases", path)) { "Versions" } }
+            @if let Some(path) = path.to_str().filter(|_| dir.volume.is_live()) { (sharing::link(fs, path)) }
             @if dir.found.ino == Ino::ROOT && dir.volume.is_live() {
                 a.button href=(url("/files", path.join(".snapshot"))) { "Snapshots" }
             }

@@ -10,7 +10,7 @@ use futures::TryStreamExt;
 use maud::{Markup, html};
 use serde::Deserialize;
 use weft_client::fs::Fs;
-use weft_client::governance::{RequestState, Right, governs};
+use weft_client::governance::{AccessRequest, RequestState, Right, governs};
 use weft_client::health::units::millis;
 use weft_dataops::governance::inbox::Item;
 use weft_dataops::governance::{access, audit, inbox, policies};
@@ -31,6 +31,10 @@ pub(crate) async fn requests(
 ) -> Result {
     let mut all = inbox::list(&fs).await?;
     all.sort_by_key(|item| (item.request().state != "pending", std::cmp::Reverse(item.request().id)));
+
+    let known = fs.client().governance().await?;
+    let mut decidable = fs.client().access_requests().await?;
+    decidable.retain(|request| known.caller.as_ref().is_some_and(|caller| request.is_decided_by(caller, &known.rules)));
 
     let rows = html! {
         @for item in paging.of(&all) { tr {
@@ -61,8 +65,10 @@ pub(crate) async fn requests(
             td { form.row method="post" {
                 (csrf(&user.session)) (hidden("id", request.id))
                 @match request.state {
-                    "pending" if may_decide(item, &user) => {
-                        button.primary name="decision" value="Approve" { "Approve" }
+                    "pending" if may_decide(item, &decidable) => {
+                        @if can_be_approved(&fs, item).await {
+                            button.primary name="decision" value="Approve" { "Approve" }
+                        }
                         button name="decision" value="Deny" { "Deny" }
                     }
                     "pending" => button name="decision" value="Revoke" { "Withdraw" },
@@ -95,11 +101,19 @@ async fn lift_url(fs: &Fs, path: &str) -> String {
     url(if is_readable { "/files" } else { "/catalog" }, path)
 }
 
-fn may_decide(item: &Item, user: &User) -> bool {
+fn may_decide(item: &Item, decidable: &[AccessRequest]) -> bool {
     match item {
         Item::Proposal(proposal) => proposal.may_decide,
         Item::Lift(lift) => lift.may_decide,
-        _ => item.request().user != user.session.user,
+        _ => decidable.iter().any(|request| request.id == item.request().id),
+    }
+}
+
+/// A proposal needs a version that the approver can read. Its row says why there is none.
+async fn can_be_approved(fs: &Fs, item: &Item) -> bool {
+    match item.proposal() {
+        Some(proposal) => proposal.compare(fs).await.is_ok(),
+        None => true,
     }
 }
 

@@ -9,6 +9,7 @@ pub(crate) mod models;
 pub(crate) mod preview;
 mod proposal;
 pub(crate) mod release;
+pub(crate) mod sharing;
 mod snippets;
 pub(crate) mod streams;
 pub(crate) mod strict;

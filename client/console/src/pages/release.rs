@@ -8,18 +8,20 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::Redirect;
 use maud::{Markup, html};
 use serde::Deserialize;
+use weft_client::Whoami;
 use weft_client::fs::Fs;
 use weft_dataops::lineage::{lineage, trace};
 use weft_dataops::release::{Action, Annotation, Details, Event, Kind, MANIFEST, Ref, Reference, Release, Releases};
 
 use super::snippets::Api;
 use super::tracking::runs_url;
-use super::{LATEST, filled, models, preview, strict, text_path_of};
+use super::{LATEST, filled, models, preview, sharing, strict, text_path_of};
 use crate::App;
 use crate::auth::User;
 use crate::chart::{self, Series};
 use crate::error::{Error, Result};
 use crate::layout::{PAGE_ROWS, Page, Paging, bytes, csrf, empty, hidden, number, pairs, stamp, table, tag, url};
+use crate::rights;
 
 const MAX_METRICS: usize = 6;
 /// Such a comment fits a form in any script.
@@ -92,7 +94,11 @@ pub(crate) async fn show(
         return Ok(Page::new(section, &path, html! { (about) (empty("There are no versions.", command)) }));
     };
 
-    let inherited = strict::inherited(&fs, &shown.directory(), Some(&user)).await?;
+    let rights = rights::at(&fs, path.as_ref()).await?;
+    let has_comments = fs.client().is_authenticated() && app.monitor.has_comments();
+    let may_comment = if has_comments { rights.is_mutable } else { rights.may_write() };
+
+    let inherited = strict::inherited(&fs, &shown.directory(), rights.is_mutable.then_some(&user)).await?;
     let kind = shown.info.kind;
     let shown_details = all_details.iter().find(|each| each.release.info.version == shown.info.version);
     let aliases: BTreeMap<_, _> = aliases.iter().map(|(alias, version)| (alias.as_str(), *version)).collect();
@@ -101,6 +107,22 @@ pub(crate) async fn show(
         .into_iter()
         .take(MAX_METRICS)
         .collect();
+
+    // A protection takes the place of the directory's permissions.
+    let caller = fs.client().whoami().await?;
+    let may_move = |alias: &str| match (protections.get(alias), &caller) {
+        (Some(approvers), Whoami::User(user)) => rights.is_mutable && rights.passes_policies && approvers.matches(user),
+        _ => rights.may_write() && alias != LATEST && matches!(alias.parse::<Ref>(), Ok(Ref::Alias(_))),
+    };
+    let may_move_any = rights.may_write() || protections.keys().any(|alias| may_move(alias.as_str()));
+    let may_promote = may_move(alias.as_str());
+
+    let mut reversible = BTreeSet::new();
+    for &name in aliases.keys() {
+        if may_move(name) && Box::pin(releases.rollback_target(&path, name)).await?.is_some() {
+            reversible.insert(name);
+        }
+    }
 
     // Each form carries the state that the page showed, so that a stale one changes nothing.
     let form = |alias: &str, version: Option<u64>, label: &str| {
@@ -121,7 +143,7 @@ pub(crate) async fn show(
                 @for name in aliases { " " (tag("kind", name)) }
                 @for name in &info.tags { " " (tag("", preview::cell(name))) }
             }
-            td { @if !aliases.contains(&alias) { (form(&alias, Some(info.version), "Promote")) } }
+            td { @if may_promote && !aliases.contains(&alias) { (form(&alias, Some(info.version), "Promote")) } }
             @for name in &metrics { td { @if let Some(value) = info.metrics.get(*name) { (number(*value)) } } }
             td { (stamp(&info.time)) } td { (info.publisher.name) } td.wrap { (preview::cell(&info.message)) }
         } }
@@ -145,6 +167,7 @@ pub(crate) async fn show(
         }
         @if shown.info.kind == Kind::Report { (report(&releases, shown).await?) }
         (inherited)
+        p.row { (sharing::link(&fs, &path)) }
         h2 { "Versions" } (closed)
         div.aliases {
             @for (name, version) in aliases.iter().filter(|(name, _)| **name != LATEST) {
@@ -155,14 +178,16 @@ pub(crate) async fn show(
                             p.muted { "Approvers: " code { (approvers) } }
                         }
                     }
-                    (form(name, None, "Roll back"))
+                    @if reversible.contains(name) { (form(name, None, "Roll back")) }
                 }
             }
-            form.row { label { "Alias that Promote moves" input name="alias" value=(alias); } button { "Choose" } }
+            @if may_move_any { form.row {
+                label { "Alias that Promote moves" input name="alias" value=(alias); } button { "Choose" }
+            } }
         }
         div.versions { (table(&head, rows)) } (paging.links(all.len(), uri.query()))
         div.grid { @for name in &metrics { (metric_chart(name, &all)) } }
-        @if let Some(shown) = shown_details { (details(&fs, shown).await?) (annotations(&user, shown)) }
+        @if let Some(shown) = shown_details { (details(&fs, shown).await?) (annotations(&user, shown, may_comment)) }
         (changes(&history, kind, &path))
     };
     Ok(Page::new(section, &path, body))
@@ -231,10 +256,10 @@ async fn details(fs: &Fs, details: &Details) -> Result<Markup> {
     })
 }
 
-fn annotations(user: &User, Details { release, annotations, .. }: &Details) -> Markup {
+fn annotations(user: &User, Details { release, annotations, .. }: &Details, may_comment: bool) -> Markup {
     let rows = html! {
         @for each in annotations { tr {
-            td { (stamp(&each.time)) } td { (each.author) }
+            td { (stamp(&each.time)) } td { (each.author) @if each.verified { " " (tag("good", "verified")) } }
             td.wrap {
                 @for (name, value) in &each.metrics { code { (name) "=" (value) } " " }
                 @for name in &each.tags { (tag("", name)) " " }
@@ -245,11 +270,11 @@ fn annotations(user: &User, Details { release, annotations, .. }: &Details) -> M
     html! {
         h2 { "Annotations of version " (release.info.version) }
         @if !annotations.is_empty() { (table(&["Time", "Author", "Annotation"], rows)) }
-        form.row method="post" action=(url("/comments", &release.path)) {
+        @if may_comment { form.row method="post" action=(url("/comments", &release.path)) {
             (csrf(&user.session)) (hidden("version", release.info.version)) (hidden("digest", &release.info.digest))
             label { "Comment" input name="comment" required maxlength=(MAX_COMMENT_CHARS); }
             button { "Add comment" }
-        }
+        } }
     }
 }
 

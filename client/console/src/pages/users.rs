@@ -49,6 +49,14 @@ pub(crate) async fn list(
         _ => error.into(),
     })?;
 
+    // The cluster keeps its last administrator with a valid credential.
+    let now = crate::monitor::now_s();
+    let admins: Vec<_> = all
+        .iter()
+        .filter(|(user, _)| !user.revoked && user.until > now && user.principal.is_cluster_admin())
+        .map(|(user, _)| user.principal.id)
+        .collect();
+
     let wanted = search.q.trim().to_lowercase();
     all.retain(|(user, account)| matches(&wanted, user, account.as_ref()));
     all.sort_by_key(|(user, _)| (user.revoked, user.principal.name.clone()));
@@ -80,7 +88,7 @@ pub(crate) async fn list(
                 @else if user.revoked { (tag("bad", "revoked")) }
                 @else { (time(user.until)) }
             }
-            td { (action(&viewer, user, account.as_ref())) }
+            td { @if admins != [principal.id] { (action(&viewer, user, account.as_ref())) } }
         } }
     };
 

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use weft_client::fs::Fs;
 use weft_client::health::units::millis;
 use weft_client::mirrors::{DestinationState, State};
-use weft_client::{Name, Refusal, Timestamp, site};
+use weft_client::{Ino, Name, Refusal, Timestamp, site};
 use weft_dataops::governance::{junctions, tenants};
 
 use crate::auth::User;
@@ -56,6 +56,7 @@ pub(crate) async fn show(
     let mut snapshots = volume.snapshots(fs.cred()).await?;
     snapshots.reverse();
     let storage = volume.storage_usage().await?;
+    let rights = volume.write_rights(fs.cred(), Ino::ROOT).await?;
 
     let root =
         junctions::prefixes(&fs, [volume.id()].into()).await?.remove(&volume.id()).filter(|root| !root.ends_with(':'));
@@ -105,9 +106,9 @@ pub(crate) async fn show(
             p { (bytes(storage.left_bytes)) " left to move" @if let Some(why) = &storage.trouble { ": " (why) } }
         }
         h2 { "Snapshots" }
-        form.row method="post" {
+        @if rights.is_mutable && rights.is_owner { form.row method="post" {
             (csrf(&user.session)) label { "Name" input name="name" required; } button.primary { "Take a snapshot" }
-        }
+        } }
         @if snapshots.is_empty() { (empty("It has no snapshots.", &format!("weft snapshot create {name}@NAME"))) }
         @else { (table(&["Snapshot", "Taken", "Size", "Clones"], rows)) (paging.links(snapshots.len(), None)) }
     };

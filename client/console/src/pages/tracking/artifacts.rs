@@ -23,7 +23,13 @@ struct Artifact {
     size: u64,
 }
 
-pub(super) async fn render(fs: &Fs, root: &Path) -> Result<Markup> {
+pub(super) struct Artifacts {
+    pub(super) listing: Markup,
+    /// The directories that hold a model, relative to the root. MLflow 2 logs its models there.
+    pub(super) models: Vec<String>,
+}
+
+pub(super) async fn render(fs: &Fs, root: &Path) -> Result<Artifacts> {
     let mut files = Vec::new();
     let mut dirs = VecDeque::from([root.to_path_buf()]);
     let mut budget = MAX_ENTRIES;
@@ -43,15 +49,20 @@ pub(super) async fn render(fs: &Fs, root: &Path) -> Result<Markup> {
         }
     }
 
+    let models: Vec<String> = files
+        .iter()
+        .filter(|file| file.path.ends_with("MLmodel"))
+        .filter_map(|file| file.path.strip_prefix(root).unwrap_or(&file.path).parent()?.to_str().map(String::from))
+        .collect();
     if files.is_empty() && budget > 0 {
-        return Ok(html! {});
+        return Ok(Artifacts { listing: html! {}, models });
     }
 
     let name = |file: &Artifact| file.path.strip_prefix(root).unwrap_or(&file.path).display().to_string();
     let is_image = |file: &&Artifact| {
         file.size <= MAX_IMAGE_BYTES && preview::media_type(&file.path).is_some_and(|kind| kind.starts_with("image/"))
     };
-    Ok(html! {
+    let listing = html! {
         h2 { "Artifacts" }
         div.grid { @for file in files.iter().filter(is_image).take(MAX_IMAGES) {
             a.card href=(url("/files", &file.path)) {
@@ -64,5 +75,6 @@ pub(super) async fn render(fs: &Fs, root: &Path) -> Result<Markup> {
             td { a href={ (url("/raw", &file.path)) "?download" } { "Download" } }
         } } }))
         @if budget == 0 { p { a href=(url("/files", root)) { "Browse all artifacts" } } }
-    })
+    };
+    Ok(Artifacts { listing, models })
 }

@@ -73,6 +73,14 @@ impl<'a> Column<'a> {
         }
     }
 
+    /// Neither rounded nor cut.
+    pub(super) fn exact(self, run: &Run) -> Option<String> {
+        match self.group {
+            Group::Metrics => self.number(run).map(|value| value.to_string()),
+            _ => self.pair(run).cloned(),
+        }
+    }
+
     pub(super) fn number(self, run: &Run) -> Option<f64> {
         match self.group {
             Group::Metrics => run.metrics.get(self.name).map(|point| point.value.0),

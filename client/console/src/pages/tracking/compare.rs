@@ -17,13 +17,12 @@ use crate::App;
 use crate::axis::Scale;
 use crate::error::{Error, Result};
 use crate::layout::Page;
+use crate::parallel::{self, Dimension};
 use crate::params::Params;
 use crate::plot::{Axes, Curve, color, plot};
 
 /// A page of the table of runs.
 const MAX_RUNS: usize = crate::layout::PAGE_ROWS;
-/// A parameter whose values differ by this factor, such as a learning rate, gets a log scale.
-const LOG_RATIO: f64 = 30.0;
 
 pub(crate) async fn show(State(app): State<App>, Extension(fs): Extension<Fs>, Query(params): Query<Params>) -> Result {
     let ids = params.all("run");
@@ -69,6 +68,7 @@ pub(crate) async fn show(State(app): State<App>, Extension(fs): Extension<Fs>, Q
             @for group in Group::ALL { (section(group, &columns, &runs, shows_all, &params)) }
         } }
         (curves)
+        @if runs.len() > 1 { (coordinates(&columns, &runs, &params)) }
         (scatter(&columns, &runs, &params))
     };
 
@@ -114,6 +114,26 @@ fn section(group: Group, columns: &Columns<'_>, runs: &[Arc<Run>], shows_all: bo
     }
 }
 
+/// Parameters and tags lead to metrics, from left to right.
+fn coordinates<'a>(columns: &Columns<'a>, runs: &[Arc<Run>], params: &'a Params) -> Markup {
+    let mut shown = columns.shown(params);
+    shown.sort_by_key(|column| column.group == Group::Metrics);
+
+    let names: Vec<String> = runs.iter().map(|run| run_name(run)).collect();
+    let mut dimensions = Vec::new();
+    for column in &shown {
+        let values = runs.iter().map(|run| column.exact(run)).collect();
+        dimensions.push(Dimension { group: column.group.prefix(), name: column.name, values });
+    }
+
+    html! {
+        h2 { "Parallel coordinates" }
+        div.row { (columns.chooser(&shown, params)) }
+        @if dimensions.len() > 1 { (parallel::plot(&names, &dimensions)) }
+        @else { p.muted { "This plot needs at least two columns." } }
+    }
+}
+
 /// A metric against a numeric parameter, with a dot for each run.
 fn scatter(columns: &Columns<'_>, runs: &[Arc<Run>], params: &Params) -> Markup {
     let is_drawable =
@@ -132,9 +152,7 @@ fn scatter(columns: &Columns<'_>, runs: &[Arc<Run>], params: &Params) -> Markup 
     };
     let dots: Vec<_> = runs.iter().enumerate().filter_map(dot).collect();
 
-    let low = dots.iter().map(|dot| dot.points[0].0).fold(f64::MAX, f64::min);
-    let is_spread = low > 0.0 && dots.iter().any(|dot| dot.points[0].0 >= low * LOG_RATIO);
-    let horizontal = if is_spread { Scale::Log } else { Scale::Linear };
+    let horizontal = Scale::suiting(&Vec::from_iter(dots.iter().map(|dot| dot.points[0].0)));
     let axes = Axes { across: x.name, horizontal, vertical: Scale::Linear };
 
     let select = |name: &str, all: &[Column<'_>], chosen: Column<'_>| {

@@ -6,6 +6,7 @@ pub(crate) mod compare;
 mod curves;
 pub(crate) mod edit;
 pub(crate) mod experiments;
+pub(crate) mod register;
 pub(crate) mod run;
 pub(crate) mod runs;
 

@@ -6,9 +6,10 @@ use axum::Extension;
 use axum::extract::{Path, Query, State};
 use maud::{Markup, html};
 use weft_client::fs::Fs;
-use weft_dataops::tracking::{NAME_TAG, NOTE_TAG, PARENT_TAG, Run, RunId, Tracking};
+use weft_dataops::tracking::{ModelStatus, NAME_TAG, NOTE_TAG, PARENT_TAG, Run, RunId, Tracking};
 
 use super::columns::Columns;
+use super::register::{self, Candidate};
 use super::{
     SECTION, artifacts, curves, dataset_link, description, duration, edit, experiment_link, is_running, matching,
     run_link, run_name, started, status,
@@ -19,6 +20,7 @@ use crate::error::Result;
 use crate::layout::{PAGE_ROWS, Page, copyable, number, pairs, table, tag, url};
 use crate::pages::{preview, release};
 use crate::params::Params;
+use crate::rights;
 
 pub(crate) async fn show(
     State(app): State<App>,
@@ -35,34 +37,47 @@ pub(crate) async fn show(
         None => None,
     };
 
-    let models = models(&tracking, run.id).await?;
+    let (models, mut candidates) = models(&tracking, run.id).await?;
     let curves = curves::render(&tracking, std::slice::from_ref(&run), &params).await?;
     let children = children(&tracking, run.id, &params).await?;
     let artifacts =
         artifacts::render(tracking.fs(), format!("{}/artifacts", tracking.run_path(run.id)).as_ref()).await?;
 
-    let inherited = crate::pages::strict::inherited(tracking.fs(), &tracking.run_path(run.id), Some(&user)).await?;
+    for dir in &artifacts.models {
+        candidates.push(Candidate { label: format!("artifacts/{dir}"), source: format!("runs:/{}/{dir}", run.id) });
+    }
+    let registration = Box::pin(register::form(&tracking, &user, run.id, &candidates)).await?;
+
+    let path = tracking.run_path(run.id);
+    let rights = rights::at(tracking.fs(), path.as_ref()).await?;
+    let inherited = crate::pages::strict::inherited(tracking.fs(), &path, rights.is_mutable.then_some(&user)).await?;
 
     let tags = run.tags.iter().filter(|(key, _)| ![NAME_TAG, NOTE_TAG, PARENT_TAG].contains(&key.as_str()));
+    let tags = tags.filter(|(key, value)| !(key.as_str() == "mlflow.user" && is_key_id(value)));
     let body = html! {
         p.crumbs {
             a href=(SECTION) { "Experiments" } " / " (experiment_link(&experiment))
             @if let Some(parent) = &parent { " / " (run_link(parent)) }
         }
-        (edit::forms(&user, &run))
+        @if rights.may_write() && !experiment.is_deleted { (edit::forms(&user, &run)) }
         div.halves { (overview(&run)) (models) }
-        (inherited)
+        (registration) (inherited)
         (description(&run.tags))
         div.halves {
             (pairs("Metrics", run.metrics.iter().map(|(key, point)| (key, number(point.value.0)))))
             (pairs("Parameters", &run.params))
         }
-        (curves) (children) (artifacts)
+        (curves) (children) (artifacts.listing)
         (pairs("Tags", tags))
     };
 
     let page = Page::new(SECTION, run_name(&run), body);
     Ok(if is_running(&run) { page.live() } else { page })
+}
+
+/// Gateways of Weft 0.2.1 store the id of the author's key in a tag.
+fn is_key_id(text: &str) -> bool {
+    text.strip_prefix("WEFT").is_some_and(|digits| digits.len() == 16 && u64::from_str_radix(digits, 16).is_ok())
 }
 
 fn overview(run: &Run) -> Markup {
@@ -86,13 +101,21 @@ fn overview(run: &Run) -> Markup {
     }
 }
 
-/// The models that the run logged, and the versions that were registered from it.
-async fn models(tracking: &Tracking, id: RunId) -> Result<Markup> {
+/// The models that the run logged, and the versions that were registered from it. Also returns the complete models.
+async fn models(tracking: &Tracking, id: RunId) -> Result<(Markup, Vec<Candidate>)> {
     let logged =
         tracking.search_logged_models(&[id.experiment()], &[], &matching(format!("source_run_id = '{id}'"))).await?;
     let versions = tracking.search_versions(&matching(format!("run_id = '{id}'"))).await?;
 
-    Ok(html! {
+    let mut candidates = Vec::new();
+    for model in &logged.items {
+        if model.status == ModelStatus::Ready && model.artifact_location.is_none() {
+            let label = format!("{} ({})", preview::cell(&model.name), model.id);
+            candidates.push(Candidate { label, source: format!("models:/{}", model.id) });
+        }
+    }
+
+    let card = html! {
         @if !logged.items.is_empty() || !versions.items.is_empty() { dl.card {
             @for version in &versions.items {
                 dt { "Registered as" }
@@ -116,7 +139,8 @@ async fn models(tracking: &Tracking, id: RunId) -> Result<Markup> {
                 }
             }
         } }
-    })
+    };
+    Ok((card, candidates))
 }
 
 async fn children(tracking: &Tracking, id: RunId, params: &Params) -> Result<Markup> {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::Extension;
 use axum::extract::{Path, Query, State};
 use axum::http::Uri;
+use futures::future::try_join_all;
 use maud::{Markup, html};
 use weft_client::fs::Fs;
 use weft_dataops::tracking::{Experiment, Order, Run, RunId, Search, Status, Tracking, View};
@@ -19,7 +20,9 @@ use crate::App;
 use crate::auth::User;
 use crate::error::Result;
 use crate::layout::{Page, Paging, banner, tag, url};
+use crate::pages::sharing;
 use crate::params::Params;
+use crate::rights;
 
 /// The first matches in the chosen order, which are nested and paged in memory.
 const MAX_RUNS: usize = 2000;
@@ -60,6 +63,7 @@ pub(crate) async fn of_experiment(
             a href=(SECTION) { "Experiments" } " / " (experiment.id) " " (tags(&experiment.tags))
             @if experiment.is_deleted { (tag("warn", DELETED)) }
         }
+        div.row.actions { (sharing::link(tracking.fs(), &tracking.experiment_path(experiment.id))) }
         (description(&experiment.tags))
         (runs)
     };
@@ -100,7 +104,7 @@ impl Listing<'_> {
             @match found {
                 Err(why) => (banner(&Err(why))),
                 Ok(page) if page.items.is_empty() => div.empty { p { "No run matches." } },
-                Ok(page) => (self.table(&page.items, page.next.is_some())),
+                Ok(page) => (self.table(tracking, &page.items, page.next.is_some()).await?),
             }
         })
     }
@@ -148,24 +152,41 @@ impl Listing<'_> {
         }
     }
 
-    fn table(&self, runs: &[Arc<Run>], is_cut: bool) -> Markup {
+    /// The runs among these that the user may delete and restore.
+    async fn changeable(&self, tracking: &Tracking, rows: &[Row<'_>]) -> Result<HashSet<RunId>> {
+        if self.experiments.iter().all(|each| each.is_deleted) {
+            return Ok(HashSet::new());
+        }
+
+        let mut checks = Vec::new();
+        for row in rows {
+            checks.push(rights::may_write(tracking.fs(), tracking.run_path(row.run.id)));
+        }
+        let allowed = try_join_all(checks).await?;
+        Ok(rows.iter().zip(allowed).filter_map(|(row, is_allowed)| is_allowed.then_some(row.run.id)).collect())
+    }
+
+    async fn table(&self, tracking: &Tracking, runs: &[Arc<Run>], is_cut: bool) -> Result<Markup> {
         let columns = Columns::of(runs);
         let shown = columns.shown(self.params);
         let is_sorted = !self.params.get("sort").is_empty();
 
         // Nesting would hide the order that the user asked for.
         let rows = if is_sorted { runs.iter().map(|run| Row { run, depth: 0 }).collect() } else { nest(runs) };
+        let changeable = self.changeable(tracking, self.paging.of(&rows)).await?;
 
         let is_trash = self.params.get("state") == DELETED;
         let has_data = runs.iter().any(|run| !run.datasets.is_empty());
         let is_mixed = self.experiments.len() > 1;
 
-        html! {
+        Ok(html! {
             div.row {
                 button form="runs" data-compare data-selected { "Compare" }
                 // As the button's own value, the token stays out of the URL of a comparison.
-                button form="runs" formmethod="post" formaction=(self.uri) name="csrf" value=(self.user.session.csrf)
-                    data-selected { @if is_trash { "Restore" } @else { "Delete" } }
+                @if !changeable.is_empty() {
+                    button form="runs" formmethod="post" formaction=(self.uri) name="csrf"
+                        value=(self.user.session.csrf) data-selected { @if is_trash { "Restore" } @else { "Delete" } }
+                }
                 span.muted {
                     @if is_cut { "The first " } (runs.len()) @if runs.len() == 1 { " run" } @else { " runs" }
                     @if is_sorted { " · " a href=(self.params.with("sort", "")) { "Show nested, newest first" } }
@@ -183,7 +204,10 @@ impl Listing<'_> {
                     (self.header("user_id", "", "User"))
                 } }
                 tbody { @for Row { run, depth } in self.paging.of(&rows) { tr {
-                    td { input type="checkbox" name="run" value=(run.id) aria-label={ "Select " (run_name(run)) }; }
+                    td {
+                        input type="checkbox" name="run" value=(run.id) aria-label={ "Select " (run_name(run)) }
+                            data-readonly[!changeable.contains(&run.id)];
+                    }
                     th scope="row" class={ "depth" (depth.min(&MAX_INDENT)) } { (run_link(run)) }
                     td { (status(run)) } td.muted { (started(run)) } td.muted { (duration(run)) }
                     @for column in &shown {
@@ -199,7 +223,7 @@ impl Listing<'_> {
                 } } }
             } } }
             (self.paging.links(rows.len(), self.uri.query()))
-        }
+        })
     }
 
     /// The first click sorts metrics and times downwards and the rest upwards. The next one reverses the order.
