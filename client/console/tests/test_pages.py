@@ -273,7 +273,7 @@ def test_a_deleted_file_is_restored_from_its_page_in_a_snapshot(sign_in):
     page.goto("/files/plans")
     page.get_by_role("link", name="Sharing").click()
     page.get_by_label("Share with").fill("u:sam")
-    page.get_by_role("button", name="Share").click()
+    submit(page)
     with page.expect_navigation():
         page.get_by_role("row", name="u:sam").get_by_role("button", name="Remove").click()
     assert "u:sam" not in sh("weft share /plans")
