@@ -40,20 +40,28 @@ pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extens
     let found = sharing::show(&fs, &path).await?;
     let rights = rights::at(&fs, path.as_ref()).await?;
     let may_change = found.may_change && rights.is_mutable && rights.passes_policies;
+    let is_open_to_writes = fs.metadata(&path).await?.mode & 0o002 != 0;
 
+    let removal = |with: &str| {
+        html! {
+            @if may_change && with.parse::<Grantee>().is_ok() { form method="post" {
+                (csrf(&user.session)) (hidden("with", with)) (hidden("access", "Nothing"))
+                button { "Remove" }
+            } }
+        }
+    };
     let rows = html! {
         tr { th scope="row" { (found.owner) } td { "owner" } td {} }
         @for share in &found.shares { tr {
             th scope="row" { (share.with) }
             td { @if share.write { "read and write" } @else { "read" } }
-            td { @if may_change && share.with.parse::<Grantee>().is_ok() {
-                form method="post" {
-                    (csrf(&user.session)) (hidden("with", &share.with)) (hidden("access", "Nothing"))
-                    button { "Remove" }
-                }
-            } }
+            td { (removal(share.with.as_str())) }
         } }
-        @if found.public { tr { th scope="row" { "All other users" } td { "read" } td {} } }
+        @if found.public { tr {
+            th scope="row" { "All other users" }
+            td { @if is_open_to_writes { "read and write" } @else { "read" } }
+            td { (removal("others")) }
+        } }
     };
 
     let body = html! {
