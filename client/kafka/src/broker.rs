@@ -85,7 +85,7 @@ impl Broker {
         }
 
         let path = topics.state_path().await?;
-        fs.create_dir_all(&path).await?;
+        topics.create_state(&path).await?;
         let mut state = Dir::open(&fs, &path).await?;
         // After a rollback, the next request about members or offsets fails, and so ends the term.
         state.volume = state.volume.fenced();

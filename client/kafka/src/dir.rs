@@ -36,6 +36,11 @@ impl Dir {
         self.attr.ino
     }
 
+    /// All producers append to one segment, so its mode must not mask the writers that a default ACL names.
+    pub(crate) fn segment_mode(&self) -> u16 {
+        if self.attr.default_acl.is_some() { 0o664 } else { FILE_MODE }
+    }
+
     pub(crate) async fn lookup(&self, name: &str) -> Result<Attr> {
         match self.volume.lookup(&self.cred, self.ino(), parse(name)?).await? {
             Found::Inode(attr) => Ok(attr),

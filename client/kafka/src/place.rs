@@ -67,6 +67,21 @@ impl Topics {
         Ok(if is_local { local } else { self.path(STATE) })
     }
 
+    /// Creates the directory of the gateways' state. Its mode masks the writers that a default ACL names.
+    pub(crate) async fn create_state(&self, path: &str) -> Result<()> {
+        if self.fs.try_exists(path).await? {
+            return Ok(());
+        }
+        if let Some(parent) = std::path::Path::new(path).parent() {
+            self.fs.create_dir_all(parent).await?;
+        }
+
+        match self.fs.create_dir_with(path, 0o755).await {
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
+            created => Ok(created?),
+        }
+    }
+
     /// `None` for topics in the root directory, which is never a mirror.
     fn local_state_path(&self) -> Option<String> {
         let name = urlencoding::encode(self.path("").trim_matches('/')).into_owned();
@@ -79,7 +94,7 @@ impl Topics {
         let Some(path) = self.local_state_path().filter(|_| !place.is_read_only) else { return Ok(()) };
         let Some(local) = found(Dir::open(&self.fs, &path).await)? else { return Ok(()) };
 
-        self.fs.create_dir_all(self.path(STATE)).await?;
+        self.create_state(&self.path(STATE)).await?;
         let state = Dir::open(&self.fs, &self.path(STATE)).await?;
         if state.attr.uid != local.attr.uid && state.attr.uid != 0 {
             let why = format!("{} belongs to another user: give it to the gateway's", self.path(STATE));

@@ -16,7 +16,8 @@ use crate::governance::is_too_new;
 pub enum CopyMode {
     /// Those of the source, as with `tokio::fs::copy` and `cp -p`.
     Source,
-    /// Those of the file that it replaces, or else the source's less the umask, as with `cp`.
+    /// Those of the file that it replaces, or else the source's less the umask, as with `cp`. A default ACL's writers
+    /// can write to a new copy, unless the source is private or read-only.
     Target,
 }
 
@@ -45,15 +46,21 @@ impl Fs {
         let mut source = self.open(from).await?;
         let attr = source.metadata().await?;
 
+        let mut target = self.create_atomic(to).await?;
         let final_mode = match mode {
             CopyMode::Source => attr.mode,
             CopyMode::Target => match self.metadata(to).await {
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => attr.mode & !self.cred.umask,
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                    let created = target.metadata().await?;
+                    // The group's bits are the mask of an inherited ACL, and must not shut out its writers.
+                    let is_shared = created.acl.is_some() && attr.mode & 0o240 == 0o240;
+                    let mask = if is_shared { created.mode & 0o060 } else { 0 };
+                    (attr.mode & !self.cred.umask) | mask
+                }
                 replaced => replaced?.mode,
             },
         };
 
-        let mut target = self.create_atomic(to).await?;
         let mode = |mode| SetAttr { mode: Some(mode), ..SetAttr::default() };
         // Sharing chunks checks the target's mode, which the umask or a replaced file may have restricted.
         target.handle().setattr(&self.cred, mode(0o600)).await.map_err(at(to))?;

@@ -39,7 +39,7 @@ impl Request<'_> {
     /// Also keeps the pins of releases, the versions that other sites need, and the tombstones of retired ones.
     pub(crate) async fn check_protection(&self, group: &Group, cred: &mut Cred, op: &Op) -> Result<(), Refusal> {
         if let Op::Unpin { uid, id } = *op {
-            return Box::pin(self.check_unpin(group, PinId { uid, id })).await;
+            return Box::pin(self.check_unpin(group, cred, PinId { uid, id })).await;
         }
         for switch in op.switches() {
             Box::pin(self.check_other_sites(group, switch)).await?;

@@ -57,8 +57,9 @@ impl Request<'_> {
         self.enforcer.reporter.change(Change::HoldPin { space, pin, holder: None }).await
     }
 
-    /// Fails if the pin's release exists, and otherwise forgets it.
-    pub(super) async fn check_unpin(&self, group: &Group, pin: PinId) -> Result<(), Refusal> {
+    /// Fails if the pin's release exists, and otherwise forgets it. If the release cannot come back, the caller acts as
+    /// the pin's owner, since a colleague may have retired it.
+    pub(super) async fn check_unpin(&self, group: &Group, cred: &mut Cred, pin: PinId) -> Result<(), Refusal> {
         if group.level()? < FeatureLevel::REFERENCES {
             return Ok(());
         }
@@ -69,6 +70,11 @@ impl Request<'_> {
 
         let liveness = Liveness::new(reporter.site(), &self.enforcer.storage).await?;
         let Some(volume) = liveness.volume_with(&holder).await? else {
+            // A volume that is merely absent may have been left out of a restore.
+            let is_known = self.enforcer.map.index().volumes_of(holder.space).next().is_some();
+            if cred.uid != pin.uid && is_known && liveness.is_gone_for_good(&holder).await? {
+                cred.uid = pin.uid;
+            }
             return reporter.change(Change::HoldPin { space, pin, holder: None }).await;
         };
 

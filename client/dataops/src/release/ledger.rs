@@ -455,7 +455,11 @@ async fn initialize(fs: &Fs, path: &str, note: String) -> Result<()> {
     for hidden in [STAGING, DEPENDENTS] {
         fs.create_dir_all(join(path, hidden)).await?;
     }
-    fs.set_metadata(join(path, DEPENDENTS), SetAttr { mode: Some(0o1777), ..SetAttr::default() }).await?;
+    match fs.set_metadata(join(path, DEPENDENTS), SetAttr { mode: Some(0o1777), ..SetAttr::default() }).await {
+        // A colleague has begun the same path.
+        Err(error) if error.cause.refusal() == Some(&Refusal::NotPermitted) => {}
+        opened => _ = opened?,
+    }
 
     // A new path starts at 1, whatever was skipped before.
     let dir = fs.locate_fenced(path).await?;

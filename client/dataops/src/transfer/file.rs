@@ -39,7 +39,8 @@ impl Shared {
                 if is_within_cluster {
                     return self.share_file(&source.path, target.path(), times).await;
                 }
-                self.write_file(source.open(&self.fs).await?, &source.path, target, source.mode, times).await
+                let reader = source.open(&self.fs).await?;
+                self.write_file(reader, &source.path, target, source.mode, self.options.preserve, times).await
             }
         }
     }
@@ -50,10 +51,11 @@ impl Shared {
         from: &Path,
         target: &Target,
         mode: u16,
+        keeps_mode: bool,
         times: Option<SetAttr>,
     ) -> Result<()> {
         let temporary = self.begin_partial(target);
-        let created = temporary.create_file(&self.fs, mode, target.path()).await;
+        let created = temporary.create_file(&self.fs, mode, keeps_mode, target.path()).await;
         let writer = created.inspect_err(|error| self.forget_if_refused(&temporary, error))?;
         let size = FileCopy { reader, from, writer, to: target.path() }.run(&self.fs, times, &*self.observer).await?;
         self.complete_partial(target, &temporary).await?;

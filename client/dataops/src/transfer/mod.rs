@@ -37,7 +37,7 @@ use self::data::Reader;
 pub use self::overlap::check_link_target;
 use self::source::{FileType, Source};
 use self::target::{Directory, Target};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, optional};
 
 /// How a [`Transfer`] copies.
 #[derive(Clone, Copy, Debug)]
@@ -156,7 +156,8 @@ impl Transfer {
             let shared = &self.shared;
             let written = async {
                 let target = Target::cluster(&shared.fs, to).await?;
-                shared.write_file(Reader::Stream(from), Path::new("-"), &target, mode, None).await
+                let replaces = optional(shared.fs.symlink_metadata(to).await)?.is_some();
+                shared.write_file(Reader::Stream(from), Path::new("-"), &target, mode, replaces, None).await
             };
             shared.report(Action::Copy, written.await);
         })

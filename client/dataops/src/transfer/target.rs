@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 use weft_client::fs::{self, Fs};
-use weft_client::{Found, Ino, Kind, Name, Refusal, RenameMode, SetAttr, SetTime, Volume};
+use weft_client::{Cred, Found, Ino, Kind, Name, Refusal, RenameMode, SetAttr, SetTime, Volume};
 
 use super::data::Writer;
 use super::source::Source;
@@ -127,8 +127,9 @@ impl Target {
             return Ok((Directory::Local(path.into()), preserved.or(Some(mode_only(source.mode)))));
         };
 
+        let (cred, mode) = creation(fs, source.mode, preserve);
         // Its owner can write to it until it is filled, whatever its final mode.
-        let error = match volume.mkdir(fs.cred(), *parent, name.clone(), source.mode | 0o700).await {
+        let error = match volume.mkdir(&cred, *parent, name.clone(), mode | 0o700).await {
             Err(error) => error,
             Ok(attr) => {
                 let restricted = (source.mode & 0o700 != 0o700).then(|| mode_only(attr.mode & (source.mode | !0o700)));
@@ -151,11 +152,12 @@ impl Target {
     }
 
     /// Creates a new file. Errors name `shown`, because users do not know temporary names.
-    pub(super) async fn create_file(&self, fs: &Fs, mode: u16, shown: &Path) -> Result<Writer> {
+    pub(super) async fn create_file(&self, fs: &Fs, mode: u16, preserve: bool, shown: &Path) -> Result<Writer> {
         match self {
             Target::Local(path) => Writer::local(path, mode).await.at(shown),
             Target::Cluster { volume, parent, name, .. } => {
-                let (file, ..) = volume.create_file(fs.cred(), *parent, name.clone(), mode, true).await.at(shown)?;
+                let (cred, mode) = creation(fs, mode, preserve);
+                let (file, ..) = volume.create_file(&cred, *parent, name.clone(), mode, true).await.at(shown)?;
                 Ok(Writer::Cluster(file))
             }
         }
@@ -232,4 +234,11 @@ pub(super) fn set_local_attributes(path: &Path, attributes: &SetAttr) -> io::Res
         Some(mode) => std::fs::set_permissions(path, Permissions::from_mode(u32::from(mode & 0o1777))),
         None => Ok(()),
     }
+}
+
+/// The credentials and mode with which to create a copy. A source's usual 644 or 755 would mask the writers that a
+/// default ACL names. So the missing bit moves to the umask, which counts only where there is no such ACL.
+fn creation(fs: &Fs, mode: u16, preserve: bool) -> (Cred, u16) {
+    let group_write = if !preserve && mode & 0o260 == 0o240 { 0o020 } else { 0 };
+    (Cred { umask: fs.cred().umask | group_write, ..fs.cred().clone() }, mode | group_write)
 }

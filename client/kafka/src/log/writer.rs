@@ -17,7 +17,7 @@ use super::reader::{self, Reader};
 use super::segment::{Checkpoint, INDEX, LOG, Segment, file_name};
 use crate::Code;
 use crate::batch::{Batch, HEADER_BYTES, OFFSET_BYTES};
-use crate::dir::{Dir, FILE_MODE};
+use crate::dir::Dir;
 use crate::error::{Error, Result, found};
 use crate::topic::{Config, Topic};
 
@@ -82,7 +82,7 @@ impl Writer {
     /// Makes a directory an empty partition.
     pub async fn create(dir: &Dir) -> Result<()> {
         dir.set_xattr(dir.ino(), NO_LEASES_XATTR, Bytes::new()).await?;
-        dir.create(&file_name(0, LOG), FILE_MODE).await.map(drop)
+        dir.create(&file_name(0, LOG), dir.segment_mode()).await.map(drop)
     }
 
     /// Takes the lock, cuts off a torn tail, and rebuilds the producers' state.
@@ -327,7 +327,7 @@ impl Writer {
         self.save(base_offset, Index::empty(base_offset)).await?;
 
         let reader = self.reader.clone();
-        let file = self.fenced(reader.dir.create(&file_name(base_offset, LOG), FILE_MODE)).await?;
+        let file = self.fenced(reader.dir.create(&file_name(base_offset, LOG), reader.dir.segment_mode())).await?;
         let mut state = reader.state.lock();
         let full = state.last.clone();
         state.full.insert(full.base_offset, Some(full.index.max_timestamp()));
