@@ -34,6 +34,7 @@ pub mod serve;
 pub mod sharing;
 pub mod table;
 mod task;
+pub mod team;
 pub mod tracking;
 pub mod transfer;
 

@@ -11,7 +11,7 @@ const TASKS: [(&str, &[&str]); 8] = [
     ("Store data", &["stream", "table", "volume", "snapshot"]),
     ("Work with files", &["ls", "stat", "cat", "put", "get", "cp", "mv", "du", "rm", "mkdir", "share", "restore"]),
     ("Mount", &["mount", "unmount", "sync", "warm", "bench"]),
-    ("Find and govern", &["catalog", "access", "policy", "audit", "user", "key", "tenant"]),
+    ("Find and govern", &["catalog", "access", "policy", "audit", "user", "key", "team", "tenant"]),
     ("Operate", &["cluster", "node", "session", "gateway", "backup", "tier", "site", "mirror", "fsck"]),
     ("Set up your shell", &["completions", "man"]),
 ];

@@ -19,6 +19,7 @@ mod stream;
 mod subscribe;
 mod synonyms;
 mod table;
+mod team;
 mod tenant;
 mod tier;
 mod trust;
@@ -61,6 +62,7 @@ pub(crate) use self::stream::Limit;
 pub(crate) use self::stream::{DEFAULT_STREAMS, StreamArgs, StreamCommand, TopicArgs};
 pub(crate) use self::subscribe::{EnrolArgs, SiteTokenArgs, SubscribeArgs};
 pub(crate) use self::table::TableCommand;
+pub(crate) use self::team::TeamCommand;
 pub(crate) use self::tenant::{TenantCommand, TenantLimits};
 pub(crate) use self::tier::{NewTierArgs, TierCommand, VolumeTierArgs};
 pub(crate) use self::trust::{FailoverArgs, StandbyArgs};
@@ -315,6 +317,9 @@ Examples:
     /// Share the cluster between tenants, with quotas, weights and limits
     #[command(arg_required_else_help = true)]
     Tenant(WithJson<TenantCommand>),
+    /// Prepare the cluster for a team
+    #[command(arg_required_else_help = true)]
+    Team(WithJson<TeamCommand>),
     /// Create and manage volumes, clones and quotas
     #[command(arg_required_else_help = true)]
     Volume(WithJson<VolumeCommand>),

@@ -142,6 +142,9 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Tenant(WithJson { command, json }) => {
             connected(&connect, async |fs| tenant::run(fs.client(), command, json).await).await
         }
+        Command::Team(WithJson { command, json }) => {
+            connected(&connect, async |fs| governance::team::run(fs, command, json).await).await
+        }
         Command::Volume(WithJson { command, json }) => until_interrupted(volume::run(&connect, command, json)).await,
         Command::Snapshot(WithJson { command, json }) => {
             until_interrupted(snapshot::run(&connect, command, json)).await

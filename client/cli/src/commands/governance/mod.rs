@@ -5,6 +5,7 @@ pub(super) mod audit;
 pub(super) mod catalog;
 pub(super) mod not_strict;
 pub(super) mod policy;
+pub(super) mod team;
 pub(super) mod tenant;
 
 use serde::Serialize;

@@ -51,6 +51,7 @@ pub(super) fn survey_output(home: &Cluster) -> BTreeSet<String> {
     tenants(&mut survey, &shell);
     contexts(&mut survey, &shell);
     backups(&mut survey, &shell, home);
+    survey.run_all(&shell, &[("team init", "crew")]);
     nodes(&mut survey, &shell, home);
     survey.metrics(&home.metrics(0).expect("the metrics"));
 

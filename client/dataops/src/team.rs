@@ -1,0 +1,186 @@
+//! Prepares a team's volumes for models, datasets, experiments and streams.
+//!
+//! Experiments, topics and MLflow's models have flat names, so a default ACL on their directory covers all of them. Each
+//! team therefore has volumes of its own. An attribute of the root names the team, and is set before any other change.
+
+use futures::future::LocalBoxFuture;
+use serde::Serialize;
+use weft_client::fs::Fs;
+use weft_client::governance::{Change, TenantId};
+use weft_client::{Cred, Ino, Refusal, Resolved, SetAttr, Whoami, XattrMode, XattrName, site};
+
+use crate::error::{At, Error, Result, optional};
+use crate::governance::tenants;
+use crate::sharing::{self, Access, Grantee};
+
+/// With the modes of their roots. The sticky bit keeps members from replacing the Kafka gateways' directory, whose
+/// addresses receive their colleagues' keys.
+const VOLUMES: [(&str, u16); 4] = [("models", 0o700), ("datasets", 0o700), ("experiments", 0o700), ("streams", 0o1700)];
+
+/// Where a team works. Each path is the root of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Team {
+    /// The group of its members.
+    pub group: String,
+    /// The tenant of its volumes.
+    pub tenant: u32,
+    /// For a gateway's `--models`.
+    pub models: String,
+    /// For a gateway's `--datasets`.
+    pub datasets: String,
+    /// For a gateway's `--experiments`.
+    pub experiments: String,
+    /// For a gateway's `--streams`.
+    pub streams: String,
+    /// From sharing the volumes with the readers.
+    pub warnings: Vec<String>,
+}
+
+/// Creates the volumes that a team lacks, and opens them only to `group` and `readers`. It can be repeated, and changes
+/// nothing that holds other data. The default tenant is the caller's; [`tenants::allocate`] then divides its quota.
+pub fn init<'a>(
+    fs: &'a Fs,
+    group: &'a str,
+    tenant: Option<&'a str>,
+    readers: &'a [Grantee],
+) -> LocalBoxFuture<'a, Result<Team>> {
+    Box::pin(async move {
+        if readers.contains(&Grantee::Group(group.into())) {
+            return Err(Error::Invalid(format!("g:{group} is the team itself: leave it out of the readers")));
+        }
+        let setup = Setup::new(fs, group, tenant).await?;
+
+        let mut warnings = Vec::new();
+        let mut paths = [const { String::new() }; VOLUMES.len()];
+        for (path, (kind, mode)) in paths.iter_mut().zip(VOLUMES) {
+            *path = Box::pin(setup.volume(kind)).await?;
+            let path = path.as_str();
+            Box::pin(setup.admit_members(path, mode)).await?;
+
+            if !readers.is_empty() {
+                warnings.extend(Box::pin(sharing::share(&setup.fs, path, readers, Access::Read)).await?.warnings);
+            }
+        }
+
+        let [models, datasets, experiments, streams] = paths;
+        Ok(Team { group: group.into(), tenant: setup.tenant, models, datasets, experiments, streams, warnings })
+    })
+}
+
+struct Setup {
+    /// As root.
+    fs: Fs,
+    group: String,
+    tenant: u32,
+    /// Of the volumes' names, where they cannot have the usual ones.
+    prefix: String,
+}
+
+/// What is at `/NAME`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Absent,
+    /// An empty volume of root that is not shared, as an interrupted call leaves it.
+    Unused,
+    Ours,
+    Taken,
+}
+
+impl Setup {
+    async fn new(fs: &Fs, group: &str, tenant: Option<&str>) -> Result<Setup> {
+        let client = fs.client();
+        let Whoami::User(user) = client.whoami().await? else {
+            return Err(Error::Invalid(
+                "a cluster without TLS has no groups: create one with `weft cluster init`".into(),
+            ));
+        };
+        if !user.is_admin() || client.effective_cred(&Cred::root())?.uid != 0 {
+            return Err(Error::Denied(
+                "this needs an administrator's credential that may act as root, such as that of `weft cluster init`"
+                    .into(),
+            ));
+        }
+
+        let tenant = match tenants::number(client, tenant.unwrap_or("0")).await? {
+            0 => user.tenant.0,
+            given => given,
+        };
+        let prefix = match tenant {
+            0 => group.to_string(),
+            _ => format!("{}-{group}", tenants::find(client, &tenant.to_string()).await?.name),
+        };
+        let prefix = prefix.replace(|c: char| !c.is_ascii_alphanumeric() && !"._".contains(c), "-");
+
+        // It checks the group's name and the feature level before any volume exists.
+        client.govern(Change::ReserveGid { tenant: TenantId(tenant), group: group.into() }).await?;
+        Ok(Setup { fs: Fs::new(client.clone(), Cred::root()), group: group.into(), tenant, prefix })
+    }
+
+    /// The path of the team's volume of one kind, which is created if necessary.
+    async fn volume(&self, kind: &str) -> Result<String> {
+        let prefixed = format!("{}-{kind}", self.prefix);
+
+        // A tenant's volume with the usual name would hide the gateways' default path from all other tenants.
+        let may_be_usual = self.tenant == 0 && matches!(self.state(&prefixed).await?, State::Absent | State::Taken);
+        let name = if may_be_usual && self.state(kind).await? != State::Taken { kind } else { prefixed.as_str() };
+        let path = format!("/{name}");
+
+        let client = self.fs.client();
+        let volume = match self.state(name).await? {
+            State::Ours => return Ok(path),
+            State::Unused => client.volume(name).await?,
+            State::Absent => {
+                let replication = client.volume(site::ROOT_VOLUME).await?.info().replication;
+                client.create_tenant_volume(self.tenant, name, replication, Some(path.as_bytes())).await.at(&path)?
+            }
+            State::Taken => {
+                return Err(Error::Exists(format!(
+                    "{path} or the volume {name} exists, and is not this team's: move or delete it, and try again"
+                )));
+            }
+        };
+
+        let group = bytes::Bytes::from(self.group.clone());
+        volume.set_xattr(self.fs.cred(), Ino::ROOT, team_xattr(), group, XattrMode::Create).await.at(&path)?;
+        Ok(path)
+    }
+
+    /// A repetition leaves the tree alone, in which members and gateways may have narrowed their entries.
+    async fn admit_members(&self, path: &str, mode: u16) -> Result<()> {
+        let members = Grantee::Group(self.group.clone());
+        let name = members.to_string();
+        if self.fs.metadata(path).await?.default_acl.is_none() {
+            self.fs.set_metadata(path, SetAttr { mode: Some(mode), ..SetAttr::default() }).await?;
+        } else if sharing::show(&self.fs, path).await?.shares.iter().any(|share| share.write && share.with == name) {
+            return Ok(());
+        }
+
+        // In a new volume, the only warning is of the sticky bit.
+        sharing::share(&self.fs, path, &[members], Access::Write).await.map(drop)
+    }
+
+    async fn state(&self, name: &str) -> Result<State> {
+        let path = format!("/{name}");
+        let Some(Resolved { volume, found }) = optional(self.fs.locate_symlink(&path).await)? else {
+            let is_elsewhere = self.fs.client().volumes().await?.iter().any(|each| each.name == name && each.is_live());
+            return Ok(if is_elsewhere { State::Taken } else { State::Absent });
+        };
+        let info = volume.info();
+        if found.ino != Ino::ROOT || info.name != name || info.tenant.0 != self.tenant || !volume.is_live() {
+            return Ok(State::Taken);
+        }
+
+        let is_unused = found.size == 0 && found.uid == 0 && found.acl.is_none() && found.default_acl.is_none();
+        match volume.get_xattr(self.fs.cred(), Ino::ROOT, team_xattr()).await {
+            Ok(group) if group == self.group => Ok(State::Ours),
+            Err(weft_client::Error::Refused(Refusal::NoXattr)) if is_unused => Ok(State::Unused),
+            Ok(_) | Err(weft_client::Error::Refused(Refusal::NoXattr)) => Ok(State::Taken),
+            Err(error) => Err(error).at(path),
+        }
+    }
+}
+
+fn team_xattr() -> XattrName {
+    XattrName::parse("trusted.weft.team").expect("a valid name")
+}
