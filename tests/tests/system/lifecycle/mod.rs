@@ -5,6 +5,7 @@
 
 mod checks;
 mod cold;
+mod colleagues;
 mod contents;
 mod job;
 mod model;
@@ -28,6 +29,7 @@ use rand::{Rng, SeedableRng};
 use weft_tests::{Cluster, number};
 
 use self::cold::Cold;
+use self::colleagues::Colleagues;
 use self::contents::{BASE, DATASETS, MODELS, STREAMS};
 use self::model::{MAIN, Model, STRICT, TENANT, USERS};
 use self::nested::Nested;
@@ -69,6 +71,7 @@ struct Run {
     told: Told,
     cold: Cold,
     person: Person,
+    colleagues: Colleagues,
     writers: Writers,
     has_mounts: bool,
     /// Under one, a replaced volume has no share left for stray writes, which would hide a missing fence.
@@ -85,6 +88,7 @@ impl Run {
         self.cold.fill(&home, &mut self.script);
         self.person.fill(&home, &mut self.script);
         self.person.arrive(&home, &mut self.script).await;
+        Box::pin(self.colleagues.fill(&home, &mut self.script)).await;
         home.serve(&mut self.script, self.has_mounts);
         let number = self.model.log_run();
         home.take(&mut self.script, &Call::LogRun(number).by(USERS[0]));
@@ -213,6 +217,7 @@ async fn run_seeds(has_mounts: bool) {
             told: Told::new(),
             cold: Cold::new(seed),
             person: Person::new(seed),
+            colleagues: Colleagues::default(),
             writers: Writers::default(),
             has_mounts,
             has_tenant_quota: seed % 4 >= 2,

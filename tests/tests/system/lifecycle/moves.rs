@@ -50,6 +50,7 @@ impl Run {
 
         site.serve(&mut self.script, self.has_mounts);
         self.person.arrive(&site, &mut self.script).await;
+        Box::pin(self.colleagues.take_over(&site, &mut self.script)).await;
         self.check(&mut site, &Step::default()).await;
         self.writers.check_latest(&site).await;
         self.check_nested(&site);
