@@ -52,6 +52,7 @@ mod snapshots;
 mod strict_policies;
 mod strict_reach;
 mod tables;
+mod teams;
 mod tiers;
 mod tls;
 mod tree;

@@ -1,6 +1,6 @@
 //! The two compatibility promises: stored data opens in every later release, and the released interface keeps working.
 
-mod interface;
+pub(crate) mod interface;
 mod proxies;
 mod rolling;
 mod server;

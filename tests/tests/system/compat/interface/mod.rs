@@ -7,7 +7,7 @@
 mod gateways;
 mod help;
 mod output;
-mod provider;
+pub(crate) mod provider;
 mod routes;
 mod schema;
 mod survey;

@@ -1,0 +1,72 @@
+//! Teams: their set-up, their members' work on each other's data, and their guide.
+
+use std::path::Path;
+
+use weft_tests::tools::python_requirements;
+use weft_tests::{Cluster, free_port};
+
+use crate::compat::interface::provider::Provider;
+
+#[test]
+#[ignore = "system tier: needs nginx and Python"]
+fn the_guide_leads_from_an_empty_cluster_to_a_served_model() {
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let packages = python_requirements(&tests.join("../client/api/tests/requirements.txt"));
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell().with("PYTHONPATH", packages).with("PYTHONDONTWRITEBYTECODE", "").with("TESTS", tests);
+
+    let person = shell.directory.join("person.json");
+    let provider = Provider::admitting(move || serde_json::from_slice(&std::fs::read(&person).unwrap()).unwrap());
+    let ports: Vec<String> = (0..8).map(|_| free_port().to_string()).collect();
+    shell.run(&format!(r#"python3 "$TESTS/teams.py" {} {}"#, provider.url, ports.join(" ")));
+}
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn colleagues_carry_on_and_teams_stay_apart() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run("umask 022; mkdir tree; echo 1 >tree/f; weft put -r tree /experiments; weft tenant create lab");
+
+    let risk = admin.json("weft team init risk --readers g:audit --json");
+    assert_eq!([&risk["models"], &risk["experiments"]], ["/models", "/risk-experiments"]);
+    assert_eq!(admin.json("weft team init ads --json")["models"], "/ads-models");
+    assert_eq!(admin.json("weft team init chem --tenant lab --json")["models"], "/lab-chem-models");
+
+    let user = |name: &str, options: &str| {
+        admin.run(&format!("weft user add {name} {options} --out {name}"));
+        admin.clone().with("WEFT_CREDENTIAL", name)
+    };
+    let ada = user("ada", "--group risk");
+    let ben = user("ben", "--group risk");
+    let reader = user("reader", "--group audit");
+    let chemist = user("chemist", "--group chem --tenant lab");
+
+    ada.run(
+        "weft put -r tree /datasets/raw; weft cp /datasets/raw/f /datasets/raw/copy
+        for _ in 1 2; do weft model publish tree /models/m --input /datasets/raw; done
+        weft stream create t; echo a | weft stream produce t
+        weft mkdir -p /models/m/.staging/new-dead/part /models/begun/.dependents",
+    );
+    ben.run(
+        "for name in f copy new; do weft cp /experiments/f /datasets/raw/$name; done
+        weft model publish tree /models/m; weft model publish tree /models/begun; weft model retire /models/m@1
+        echo b | weft stream produce t",
+    );
+    assert!(!ben.run("weft ls /models/m/.staging").contains("new-dead"));
+
+    // A pin ends with its version, also if a colleague retires that.
+    admin.run("weft user revoke ada; weft user hand-over ada --to ben");
+    ben.run("weft model retire /models/m@2");
+    assert!(!admin.run("weft snapshot list datasets --json").contains("pin-"));
+
+    assert_eq!(admin.json("weft team init risk --json")["models"], "/models");
+    assert_eq!(reader.run("weft cat /models/m/3/f"), "1");
+    chemist.run("weft model publish tree /lab-chem-models/m; weft cat /experiments/f");
+
+    reader.fails("weft mkdir /models/own", "permission denied");
+    chemist.fails("weft ls /models", "permission denied");
+    ben.fails("weft ls /ads-models", "permission denied");
+    ben.fails("weft mkdir /experiments/own", "permission denied");
+    ben.fails("weft team init risk", "administrator");
+}
