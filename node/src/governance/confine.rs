@@ -1,6 +1,6 @@
 //! Keeps a tenant's root from being root in the volumes that all tenants share.
 
-use weft_core::access::group_gids::GROUP_GIDS;
+use weft_core::access::group_gids::carried;
 use weft_core::access::principal::{NOBODY, Principal};
 use weft_core::entry::Cred;
 use weft_core::ids::{ClientId, VolumeId};
@@ -14,12 +14,13 @@ use weft_core::site::Volume;
 use super::Request;
 use crate::meta::Group;
 
-fn squash(cred: &mut Cred) {
+fn squash(cred: &mut Cred, user: &Principal) {
     if cred.uid == 0 {
         cred.uid = NOBODY;
         cred.gid = NOBODY;
         // The user is still a member of its groups.
-        cred.gids.retain(|gid| GROUP_GIDS.contains(gid));
+        let carried = carried(user);
+        cred.gids.retain(|gid| carried.contains(gid));
     }
 }
 
@@ -36,7 +37,7 @@ impl Request<'_> {
     /// Maps root to nobody outside the user's tenant.
     pub(crate) fn confine(&self, cred: &mut Cred) {
         if self.is_confined_in(self.volume) {
-            squash(cred);
+            squash(cred, self.user);
         }
     }
 
@@ -69,10 +70,10 @@ impl Request<'_> {
                 return Err(Refusal::Unsupported { what: "a lease outside the tenant's volumes".into() });
             }
             Op::Share { dirs } | Op::LeaseForRemoval { dirs } => dirs.clear(),
-            Op::Held { items, .. } => items.iter_mut().for_each(|item| squash(&mut item.cred)),
+            Op::Held { items, .. } => items.iter_mut().for_each(|item| squash(&mut item.cred, self.user)),
             _ => {}
         }
-        squash(cred);
+        squash(cred, self.user);
         Ok(())
     }
 

@@ -39,6 +39,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use weft_core::governance::Rules;
+use weft_core::governance::reserved_gids::ReservedGids;
 
 pub(crate) use accesses::CopySource;
 pub(crate) use aliases::protections;
@@ -58,6 +59,7 @@ pub(crate) struct LiveRules {
     rules: watch::Sender<Arc<Rules>>,
     /// The names of the strict policies.
     strict: watch::Sender<Arc<[String]>>,
+    reserved: watch::Sender<Arc<ReservedGids>>,
     metadata: Arc<gate::Gate>,
     data: Arc<gate::Gate>,
 }
@@ -67,6 +69,7 @@ impl Default for LiveRules {
         LiveRules {
             rules: watch::Sender::default(),
             strict: watch::Sender::default(),
+            reserved: watch::Sender::default(),
             metadata: gate::Gate::metadata(),
             data: gate::Gate::data(),
         }
@@ -82,9 +85,14 @@ impl LiveRules {
         self.strict.borrow().clone()
     }
 
-    pub(crate) fn offer(&self, rules: Rules, strict: &[String]) {
+    pub(crate) fn reserved(&self) -> Arc<ReservedGids> {
+        self.reserved.borrow().clone()
+    }
+
+    pub(crate) fn offer(&self, rules: Rules, strict: &[String], reserved: ReservedGids) {
         if rules.version > self.get().version {
             self.strict.send_replace(strict.into());
+            self.reserved.send_replace(Arc::new(reserved));
             self.rules.send_replace(Arc::new(rules));
         }
     }

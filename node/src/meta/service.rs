@@ -119,9 +119,15 @@ impl MetaService {
         self.enforcer.as_ref()?.request(who, envelope.as_ref(), volume)
     }
 
-    /// Rejects access to another tenant's volume as if the volume did not exist.
+    /// Rejects access to another tenant's volume as if the volume did not exist, and to a mirror if gids collide.
     fn check_visible(&self, who: &Who, volume: VolumeId) -> Result<(), Refusal> {
-        self.check_tenant(who, |map| map.volume(volume), volume)
+        self.check_tenant(who, |map| map.volume(volume), volume)?;
+
+        let Some(Guard { key_store, map, .. }) = &self.guard else { return Ok(()) };
+        let Some(user) = who.user().filter(|user| !user.principal.groups.is_empty()) else { return Ok(()) };
+        let index = map.index();
+        let Some(volume) = index.volume(volume) else { return Ok(()) };
+        key_store.rules.reserved().check(&key_store.rules.get(), &user.principal, volume.space, volume.tenant)
     }
 
     /// A deleted volume that is kept still has its records. This node may not know yet that it was brought back.

@@ -21,13 +21,14 @@ use crate::meta::Group;
 /// How long a new mirror waits for this node's map to show its tenant, before it asks again.
 const MAP_WAIT: Duration = Duration::from_secs(2);
 
-/// As in [`MirrorResponse::Protected`].
+/// As in [`MirrorResponse::Shared`].
 #[derive(Default)]
 pub(super) struct Governance {
     pub(super) policies: Option<Mirrored>,
     pub(super) tenant: Option<String>,
     /// `None` if the source did not say.
     pub(super) protections: Option<Vec<Protection>>,
+    pub(super) groups: Vec<String>,
 }
 
 impl Mirrors {
@@ -52,10 +53,25 @@ impl Mirrors {
         });
 
         // Data must reach the mirror also while the system group is unavailable.
+        let mut known = None;
         if self.site.key_store.is_some()
             && peer.min(group.level()?) >= FeatureLevel::RECOVERY
             && let Ok(protections) = protections(&self.site, volume.slot, None).await
         {
+            known = Some(protections);
+        }
+
+        let groups = match &self.site.key_store {
+            Some(keys) if peer >= FeatureLevel::REFERENCES => {
+                keys.rules.reserved().names(&keys.rules.get(), volume.tenant)
+            }
+            _ => Vec::new(),
+        };
+        if !groups.is_empty() {
+            let offered = Box::new(offered);
+            return Ok(MirrorResponse::Shared { offered, policies, tenant, protections: known, groups });
+        }
+        if let Some(protections) = known {
             return Ok(MirrorResponse::Protected { offered: Box::new(offered), policies, tenant, protections });
         }
 
@@ -94,6 +110,7 @@ impl Mirrors {
             return if matches!(source.policies, Some((_, false))) { Err(too_old()) } else { Ok(()) };
         }
 
+        Box::pin(self.reserve_gids(group, volume, source.groups)).await?;
         if let Some(theirs) = source.protections.filter(|_| self.site.key_store.is_some()) {
             self.protect(group, volume, token, theirs).await?;
         }
@@ -140,6 +157,19 @@ impl Mirrors {
             if !known.contains(&policy) {
                 Box::pin(ask_as_node(&self.site, GovernAsk::Change(Change::NoteInherited { volume, policy }))).await?;
             }
+        }
+        Ok(())
+    }
+
+    async fn reserve_gids(&self, group: &Group, volume: VolumeId, groups: Vec<String>) -> Result<(), Refusal> {
+        let Some(key_store) = &self.site.key_store else { return Ok(()) };
+        if groups.is_empty() || group.cluster_level() < FeatureLevel::REFERENCES {
+            return Ok(());
+        }
+
+        let Some(space) = group.read_local(|view| space_of(view, volume))? else { return Ok(()) };
+        if !key_store.rules.reserved().covers(space, &groups) {
+            ask_as_node(&self.site, GovernAsk::Change(Change::MirrorGids { space, groups })).await?;
         }
         Ok(())
     }

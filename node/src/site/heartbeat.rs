@@ -576,7 +576,9 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
     {
         let rules = weft_core::governance::Rules::decode(&reply.rules)
             .map_err(|error| Refusal::Invalid { why: format!("malformed rules from the leader: {error}") })?;
-        key_store.rules.offer(rules, &reply.strict_policies);
+        let reserved = weft_core::governance::reserved_gids::ReservedGids::decode(&reply.reserved_gids)
+            .map_err(|error| Refusal::Invalid { why: format!("malformed gids from the leader: {error}") })?;
+        key_store.rules.offer(rules, &reply.strict_policies, reserved);
     }
     if let Some(key_store) = &service.key_store {
         key_store.users.update(reply.users, reply.keeps_users, sent);

@@ -9,6 +9,7 @@ use tonic::{Request, Response, Status};
 use weft_core::access::group_gids::{carried, unresolved};
 use weft_core::codec;
 use weft_core::governance::Rules;
+use weft_core::governance::reserved_gids::ReservedGids;
 use weft_core::ids::{
     ClientId, Epoch, GroupId, Incarnation, NodeId, PgEpoch, PgId, ReplicaId, SiteId, TenantId, VolumeId,
 };
@@ -463,6 +464,8 @@ fn heartbeat<'a>(
         let rules = group.read_local(|view| leader.distribution.for_node(view, from.node, request.have_rules))?;
         let strict_policies =
             if rules.is_empty() { Vec::new() } else { group.read_local(weft_core::governance::strict::names)? };
+        let reserved_gids =
+            if rules.is_empty() { bytes::Bytes::new() } else { group.read_local(ReservedGids::read)?.encode() };
         let level = group.cluster_level().0;
         let new_groups = leader.new_groups.on_heartbeat(group, from.node, &request.leading)?;
         for (led, load) in request.leading.iter().zip(&request.leading_loads) {
@@ -475,6 +478,7 @@ fn heartbeat<'a>(
             trust,
             rules,
             strict_policies,
+            reserved_gids,
             level,
             new_groups,
             users,

@@ -1,6 +1,7 @@
 //! Requests about access keys and sessions, on the leader of the system group.
 
 use futures::future::BoxFuture;
+use weft_core::access::group_gids;
 use weft_core::access::principal::{IdRanges, NOBODY, Principal};
 use weft_core::entry::Cred;
 use weft_core::governance::service_users;
@@ -80,11 +81,18 @@ pub(crate) fn keys<'a>(
 impl Keys<'_> {
     async fn create(&self, ask: pb::IssueKey) -> Result<pb::AccessKey, Refusal> {
         let is_own = ask.user.is_empty() || self.caller.as_ref().is_some_and(|caller| caller.name == ask.user);
-        let cred = if is_own { self.cred.clone() } else { usual_cred(&self.managed_user(&ask.user)?) };
+        let mut cred = if is_own { self.cred.clone() } else { usual_cred(&self.managed_user(&ask.user)?) };
         let owner = access_keys::user(self.view, cred.principal).map_err(failed)?;
         let sign_in_ends = owner.as_ref().filter(|user| user.principal.is_federated()).map(|user| user.until);
         if sign_in_ends.is_some_and(|ends| ends <= self.now) {
             return Err(invalid("the user's sign-in has ended, and a key works only during one"));
+        }
+
+        // Each request gets the gids of the groups that the user has by then.
+        if let Some(owner) = &owner {
+            let rules = weft_core::governance::rules(self.view).map_err(failed)?;
+            let carried = group_gids::of_user(&rules, &owner.principal);
+            cred.gids.retain(|gid| !carried.contains(gid));
         }
 
         let key = self.new_key(cred);

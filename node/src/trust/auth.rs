@@ -153,11 +153,8 @@ impl Authorizer {
     /// with its record.
     fn with_group_gids(&self, who: &Who) -> Option<Who> {
         let user = who.user()?;
-        if user.principal.groups.is_empty() && group_gids::carried(&user.principal).is_empty() {
-            return None;
-        }
-
-        let principal = group_gids::resolve(&self.key_store.as_ref()?.rules.get(), &user.principal);
+        let rules = &self.key_store.as_ref()?.rules;
+        let principal = group_gids::resolve(&rules.get(), &rules.reserved(), &user.principal)?;
         Some(Who::Known(Arc::new(Name::User(UserName { site: user.site, principal }))))
     }
 

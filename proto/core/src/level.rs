@@ -307,6 +307,7 @@ impl SiteCommand {
                     Change::FollowPolicy { .. }
                     | Change::MarkUncovered { .. }
                     | Change::ReserveGid { .. }
+                    | Change::MirrorGids { .. }
                     | Change::MarkCovered { .. }
                     | Change::DeferSearch { .. }
                     | Change::NoteDoubts { .. }
@@ -486,6 +487,7 @@ impl MirrorResponse {
             | MirrorResponse::Offered(_)
             | MirrorResponse::Governed { .. }
             | MirrorResponse::Protected { .. }
+            | MirrorResponse::Shared { .. }
             | MirrorResponse::Chunk { .. }
             | MirrorResponse::Done
             | MirrorResponse::Changed(_)

@@ -202,6 +202,8 @@ fn permissions(ancestry: &[Attr], user: &Principal, memberships: &[u32], right: 
     uids.extend(user.uids.0.iter().flat_map(|(first, last)| [*first, *last]));
     uids.retain(|uid| user.uids.contains(*uid));
     gids.retain(|gid| user.gids.contains(*gid));
+    // Only membership gives the gid of a share.
+    gids.retain(|gid| !group_gids::GROUP_GIDS.contains(gid) || ancestry.iter().any(|attr| attr.gid == *gid));
 
     let blocker = |uid, gids: &[u32]| {
         let cred = group_gids::assign(Cred { uid, gid: NOBODY, gids: gids.to_vec(), ..Cred::root() }, memberships);

@@ -107,10 +107,13 @@ impl Replicator {
         match self.ask(target, &ask).await? {
             MirrorResponse::Offered(offered) => Ok((offered, Governance::default())),
             MirrorResponse::Governed { offered, policies, tenant } => {
-                Ok((*offered, Governance { policies, tenant, protections: None }))
+                Ok((*offered, Governance { policies, tenant, protections: None, groups: Vec::new() }))
             }
             MirrorResponse::Protected { offered, policies, tenant, protections } => {
-                Ok((*offered, Governance { policies, tenant, protections: Some(protections) }))
+                Ok((*offered, Governance { policies, tenant, protections: Some(protections), groups: Vec::new() }))
+            }
+            MirrorResponse::Shared { offered, policies, tenant, protections, groups } => {
+                Ok((*offered, Governance { policies, tenant, protections, groups }))
             }
             _ => Err(unexpected()),
         }

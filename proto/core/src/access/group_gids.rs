@@ -3,8 +3,8 @@
 //! A gid is a hash of the names of the group and its tenant, so clusters agree on it without talking to each other.
 //! [`crate::governance::grantees`] refuses collisions.
 //!
-//! Invariant: only present membership gives a gid of [`GROUP_GIDS`]. Those that a process, an access key or a
-//! certificate lists are ignored.
+//! Invariant: only present membership gives a [reserved](ReservedGids) gid. It is ignored where a process, an access key
+//! or a certificate lists it.
 
 use std::ops::Range;
 
@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::principal::{NOBODY, Principal};
 use crate::entry::Cred;
 use crate::governance::Rules;
+use crate::governance::reserved_gids::ReservedGids;
 use crate::ids::TenantId;
 use crate::limits::MAX_GIDS;
 
@@ -20,15 +21,24 @@ use crate::limits::MAX_GIDS;
 pub const GROUP_GIDS: Range<u32> = 3_000_000_000..4_000_000_000;
 const HALF: u32 = (GROUP_GIDS.end - GROUP_GIDS.start) / 2;
 
-/// The gid of a group; `None` if its tenant has no name. ACLs store it, so this function must never change.
-pub fn gid(rules: &Rules, tenant: TenantId, group: &str) -> Option<u32> {
-    let offset = |name: &str| (xxh3_64(name.as_bytes()) % u64::from(HALF)) as u32;
-    if tenant.0 == 0 {
-        return Some(GROUP_GIDS.start + offset(group));
-    }
+/// [`resolve`] marks a gid with a range that ends in one of these, and so contains no id.
+const CARRIED: u32 = 0;
+const IGNORED: u32 = 1;
 
-    let tenant = &rules.tenant(tenant)?.name;
-    Some(GROUP_GIDS.start + HALF + offset(&format!("{tenant}/{group}")))
+/// The gid of a group; `None` if its tenant has no name.
+pub fn gid(rules: &Rules, tenant: TenantId, group: &str) -> Option<u32> {
+    full_name(rules, tenant, group).map(|name| hash(&name))
+}
+
+/// `GROUP` or `TENANT/GROUP`, which means the same at every site.
+pub(crate) fn full_name(rules: &Rules, tenant: TenantId, group: &str) -> Option<String> {
+    if tenant.0 == 0 { Some(group.into()) } else { Some(format!("{}/{group}", rules.tenant(tenant)?.name)) }
+}
+
+/// ACLs store the result, so this function must never change.
+pub(crate) fn hash(full_name: &str) -> u32 {
+    let first = if full_name.contains('/') { GROUP_GIDS.start + HALF } else { GROUP_GIDS.start };
+    first + (xxh3_64(full_name.as_bytes()) % u64::from(HALF)) as u32
 }
 
 /// The gids of a user's groups.
@@ -36,45 +46,54 @@ pub fn of_user(rules: &Rules, user: &Principal) -> Vec<u32> {
     user.groups.iter().filter_map(|group| gid(rules, user.tenant, group)).collect()
 }
 
-/// The user with the gids of its groups among its own, as a node serves it. It is never stored or certified.
-pub fn resolve(rules: &Rules, user: &Principal) -> Principal {
-    let mut resolved = user.clone();
-    for range in resolved.gids.0.iter_mut().filter(|range| is_membership(range)) {
-        *range = (NOBODY, NOBODY);
+/// The user as a node serves it, with marks for the gids that it carries and those that it must not claim. It is never
+/// stored or certified. `None` if nothing changes.
+pub fn resolve(rules: &Rules, reserved: &ReservedGids, user: &Principal) -> Option<Principal> {
+    let mut marks: Vec<_> = of_user(rules, user).into_iter().map(|gid| (gid, CARRIED)).collect();
+    marks.extend(reserved.gids().filter(|gid| user.gids.contains(*gid)).map(|gid| (gid, IGNORED)));
+    if marks.is_empty() && !user.gids.0.iter().any(is_mark) {
+        return None;
     }
 
-    resolved.gids.0.extend(of_user(rules, user).into_iter().map(|gid| (gid, gid)));
-    resolved
+    let mut resolved = unresolved(user);
+    resolved.gids.0.extend(marks);
+    Some(resolved)
 }
 
-/// The gids that [`resolve`] has added.
+/// The gids of the groups of a [resolved](resolve) user.
 pub fn carried(user: &Principal) -> Vec<u32> {
-    user.gids.0.iter().filter(|range| is_membership(range)).map(|range| range.0).collect()
+    user.gids.0.iter().filter(|range| is_mark(range) && range.1 == CARRIED).map(|range| range.0).collect()
 }
 
-/// The user without the gids that [`resolve`] has added.
+/// The user without the marks of [`resolve`].
 pub fn unresolved(user: &Principal) -> Principal {
     let mut user = user.clone();
-    user.gids.0.retain(|range| !is_membership(range));
+    user.gids.0.retain(|range| !is_mark(range));
     user
 }
 
-/// Replaces the group gids of a request. `nobody` and the guests of a mount are not the user, and get none.
-pub fn assign(mut cred: Cred, gids: &[u32]) -> Cred {
-    cred.gids.retain(|gid| !GROUP_GIDS.contains(gid));
-    if GROUP_GIDS.contains(&cred.gid) {
+/// Replaces the reserved gids of a request with those of a [resolved](resolve) user's groups.
+pub(super) fn replace(mut cred: Cred, user: &Principal) -> Cred {
+    let is_ignored = |gid: u32| GROUP_GIDS.contains(&gid) && user.gids.0.contains(&(gid, IGNORED));
+    cred.gids.retain(|gid| !is_ignored(*gid));
+    if is_ignored(cred.gid) {
         cred.gid = NOBODY;
     }
+    assign(cred, &carried(user))
+}
 
+/// Adds the gids of the user's groups. `nobody` and the guests of a mount are not the user, and get none.
+pub fn assign(mut cred: Cred, gids: &[u32]) -> Cred {
     if !gids.is_empty() && cred.uid != NOBODY && !cred.is_guest() {
+        cred.gids.retain(|gid| !gids.contains(gid));
         cred.gids.truncate(MAX_GIDS.saturating_sub(gids.len()));
         cred.gids.extend_from_slice(gids);
     }
     cred
 }
 
-fn is_membership(range: &(u32, u32)) -> bool {
-    range.0 == range.1 && GROUP_GIDS.contains(&range.0)
+fn is_mark(range: &(u32, u32)) -> bool {
+    GROUP_GIDS.contains(&range.0) && [CARRIED, IGNORED].contains(&range.1)
 }
 
 #[cfg(test)]
@@ -101,7 +120,16 @@ mod tests {
         let [risk, pay] = ["risk", "pay"].map(|group| gid(&rules, TenantId(0), group).unwrap());
         let gids = IdRanges(vec![(0, u32::MAX), (pay, pay)]);
         let certified = Principal { groups: vec!["risk".into()], uids: IdRanges::all(), gids, ..Principal::default() };
-        let user = resolve(&rules, &certified);
+        let mut reserved = ReservedGids::default();
+        reserved.insert("risk");
+        reserved.insert("pay");
+        let user = resolve(&rules, &reserved, &certified).unwrap();
+        assert_eq!(unresolved(&user), certified);
+
+        let free = GROUP_GIDS.start;
+        let cred = user.speak(&Cred { uid: 7, gid: free, gids: vec![free], ..Cred::default() }).unwrap();
+        assert_eq!(cred.gid, free);
+        assert_eq!(cred.gids, [free, risk]);
 
         let cred = user.speak(&Cred { uid: 7, gid: pay, gids: vec![5, pay], ..Cred::default() }).unwrap();
         assert_eq!(cred.gid, NOBODY);

@@ -92,7 +92,7 @@ impl Principal {
     /// # Errors
     /// [`Refusal::NotTrusted`] if the user may not act as that uid.
     pub fn speak(&self, claimed: &Cred) -> Result<Cred, Refusal> {
-        Ok(group_gids::assign(self.map_ids(claimed)?, &group_gids::carried(self)))
+        Ok(group_gids::replace(self.map_ids(claimed)?, self))
     }
 
     fn map_ids(&self, claimed: &Cred) -> Result<Cred, Refusal> {

@@ -40,6 +40,7 @@ use crate::governance::lifts::{Lift, LiftRequest};
 use crate::governance::proposals::{AliasMove, Proposal};
 use crate::governance::protection::{Protection, ProtectionUpdate};
 use crate::governance::requests::{AccessRequest, RequestState};
+use crate::governance::reserved_gids::ReservedGids;
 use crate::governance::{
     Change, Counters, Expr, GovernAnswer, GovernAsk, Grant, Inspection, Membership, Policy, PolicyUpdate, Rules,
     Tenant, TenantUpdate, VolumeAsk,
@@ -185,7 +186,7 @@ fn formats() -> Vec<Format> {
         Lift LiftAsk LiftRequest Product
         Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent SnapshotHold
         Claim Handover Lineage Marks Role Stance Takeover SlotSwap
-        Doubts Governing Inherited Restriction RestrictionSummary
+        Doubts Governing Inherited ReservedGids Restriction RestrictionSummary
     }
 }
 
@@ -239,7 +240,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_removed() site_key_terms(7) site_account(tenant, "issuer", "subject") unneeded(space, chunk)
         site_secret_holders(user)
         fence(volume) site_promotion(volume) site_slot_swap(space, 7) snapshot_hold(volume, epoch, &[7])
-        site_replaced(volume) site_saved_entry(volume, ino) site_group_gid(7)
+        site_replaced(volume) site_saved_entry(volume, ino) site_group_gid(7) site_reserved_gids()
         name_backfill() directory_name(volume, ino, epoch, Ino(7), &name)
         history_name(volume, ino, epoch, Ino(7), &name)
         junction_name(SlotId(7), volume, epoch, ino, &name)

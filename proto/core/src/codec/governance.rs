@@ -15,6 +15,7 @@ use crate::governance::lifts::{Lift, LiftRequest};
 use crate::governance::proposals::{AliasMove, Proposal};
 use crate::governance::protection::{Protection, ProtectionUpdate};
 use crate::governance::requests::{AccessRequest, RequestState};
+use crate::governance::reserved_gids::ReservedGids;
 use crate::governance::{
     Change, Counters, Expr, GovernAnswer, GovernAsk, Governing, Grant, Inspection, Membership, Policy, PolicyUpdate,
     Rules, Tenant, TenantUpdate, VolumeAsk,
@@ -54,11 +55,13 @@ code_struct!(AccessRequest {
 code_enum!(RequestState { 1 => Pending, 2 => Approved, 3 => Denied, 4 => Revoked, 5 => Expired });
 code_struct!(PolicyUpdate { read, write, approvers, audit_only });
 code_struct!(TenantUpdate { id, bytes, weight, max_bandwidth, max_ops });
+code_struct!(ReservedGids { groups, mirrored });
 code_struct!(Doubts { found, reviewed, is_reported });
 code_enum!(Change {
     1 => SetPolicy { name, create, update },
     2 => DeletePolicy { name },
     231 => ReserveGid { tenant, group },
+    232 => MirrorGids { space, groups },
     3 => SetUser { name, groups, roles },
     4 => Request { policy, path, reason, seconds },
     5 => Decide { id, state },

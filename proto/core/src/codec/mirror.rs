@@ -131,6 +131,7 @@ code_enum!(MirrorResponse {
     21 => Cycle(is_found),
     140 => Restrictions { list, next },
     141 => Inheritance { inherited, strict },
+    231 => Shared { offered, policies, tenant, protections, groups },
 });
 code_struct!(RestrictionCursor { position, head, hash });
 code_struct!(Hello { protocol, site, name, node, addr, serves });

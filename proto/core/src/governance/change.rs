@@ -50,6 +50,8 @@ pub enum Change {
     DeleteTenant { name: String },
     /// Reserves a group's [gid](super::grantees) for good, before an ACL names it. Needs feature level 12.
     ReserveGid { tenant: TenantId, group: String },
+    /// Reserves the gids of the groups of a mirror's source. Nodes only; needs feature level 12.
+    MirrorGids { space: SpaceId, groups: Vec<String> },
     /// Ends the grants that have run out. Nodes only.
     Expire,
     /// Adds to the audit trail. Nodes only.
@@ -266,6 +268,7 @@ pub(crate) fn apply_from(
         Change::Depend { on, dependent } => releases::depend(cx.out, *on, dependent)?,
         Change::HoldPin { space, pin, holder } => holds::set_pin_holder(cx.out, *space, *pin, holder.as_ref())?,
         Change::SetMirrorDependents { space, report } => holds::set_mirror_dependents(cx.out, *space, report)?,
+        Change::MirrorGids { space, groups } => super::reserved_gids::add_mirrored(&mut cx, *space, groups)?,
         Change::PlaceMirror { volume, tenant } => cx.place_mirror(*volume, tenant)?,
         Change::Protect { by, update } => {
             cx.author = principal(cx.out, &before, *by)?;

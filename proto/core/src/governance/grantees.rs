@@ -75,11 +75,12 @@ pub fn names(
 pub(super) fn reserve(cx: &mut Context<'_, '_>, tenant: TenantId, name: &str) -> Result<(), Fail> {
     check_name(name)?;
     let author = cx.user()?.clone();
-    let gid = match group_gids::gid(&cx.rules, tenant, name) {
-        Some(gid) if author.sees(tenant) => gid,
+    let full_name = match group_gids::full_name(&cx.rules, tenant, name) {
+        Some(full_name) if author.sees(tenant) => full_name,
         _ => return Err(invalid(format!("there is no tenant {tenant}"))),
     };
 
+    let gid = group_gids::hash(&full_name);
     let group = (tenant, name.to_string());
     let is_known = check_unique(cx.out, &cx.rules, &[(gid, group.clone())])?;
     if !is_known && !governs(&author, tenant) {
@@ -89,7 +90,7 @@ pub(super) fn reserve(cx: &mut Context<'_, '_>, tenant: TenantId, name: &str) ->
     }
 
     cx.out.put(keys::site_group_gid(gid), codec::encode(&group));
-    Ok(())
+    super::reserved_gids::add(cx, &full_name)
 }
 
 /// Refuses a user whose groups would give it the gid of another group.

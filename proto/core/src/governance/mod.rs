@@ -19,6 +19,7 @@ pub mod proposals;
 pub mod protection;
 pub mod releases;
 pub mod requests;
+pub mod reserved_gids;
 mod rules;
 pub mod service_account;
 pub mod service_users;

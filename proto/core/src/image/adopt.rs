@@ -129,7 +129,7 @@ pub(super) fn cluster_record(out: &mut Overlay<'_>, key: Bytes, value: Option<By
     } else if key == keys::site_user(FIRST_ADMIN) || out.get(&key)? == value {
         Ok(())
     } else {
-        if key == keys::site_strict_policies() {
+        if key == keys::site_strict_policies() || key == keys::site_reserved_gids() {
             governance::raise_version(out, 0)?;
         }
         if keys::is_site_table(&key, &keys::site_volume(VolumeId(0))) {

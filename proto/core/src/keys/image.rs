@@ -68,7 +68,7 @@ fn site_class(table: u8) -> Option<Class> {
         // The policies that need a search for derived data.
         177 => Some(Class::Cluster),
         // The gids of groups.
-        180 => Some(Class::Cluster),
+        180 | 181 => Some(Class::Cluster),
         // The holders of pins, and the dependents at other sites.
         super::holds::SPACE_HOLDS => Some(Class::Cluster),
         // Tiers and their rules, the directory of sites, and the origins of policies.

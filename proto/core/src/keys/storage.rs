@@ -85,6 +85,11 @@ pub(crate) fn site_deferred_searches(policy: &str) -> Bytes {
     Key::of(SITE).u8(177).name(policy.as_bytes()).u8(1).done()
 }
 
+/// The reserved gids that nodes enforce.
+pub(crate) fn site_reserved_gids() -> Bytes {
+    Key::of(SITE).u8(181).done()
+}
+
 /// The group that a gid is reserved for.
 pub(crate) fn site_group_gid(gid: u32) -> Bytes {
     Key::of(SITE).u8(180).u32(gid).done()

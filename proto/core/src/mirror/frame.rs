@@ -250,6 +250,19 @@ pub enum MirrorResponse {
         /// All of them.
         protections: Vec<Protection>,
     },
+    /// `Protected`, from a cluster that shares with groups. It needs feature level 12.
+    Shared {
+        /// The snapshots.
+        offered: Box<Offered>,
+        /// Its policies, if it is guarded.
+        policies: Option<Mirrored>,
+        /// The name of its tenant.
+        tenant: Option<String>,
+        /// `None` if they could not be looked up.
+        protections: Option<Vec<Protection>>,
+        /// The groups that its ACLs may name.
+        groups: Vec<String>,
+    },
     /// An encoded [`crate::image::ImageReply`].
     Image(Bytes),
     /// See [`named::listed`](super::named::listed).
