@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::StreamExt;
 use tokio::time::Instant;
+use weft_core::access::Acl;
 use weft_core::entry::Cred;
 use weft_core::ids::{Ino, VolumeId};
 use weft_core::name::{Name, XattrName};
@@ -398,6 +399,21 @@ impl Volume {
         let set = self.apply(cred, Op::SetXattr { ino, name, value, mode }).await;
         self.mark_attrs_stale(ino);
         set.map(drop)
+    }
+
+    /// Replaces the access or default ACL of an inode whose name is `entry`. Fails with [`Refusal::Changed`] unless that
+    /// ACL is still as in `seen`. Needs feature level 12.
+    pub async fn swap_acl(&self, cred: &Cred, seen: &Attr, entry: Bytes, is_default: bool, new: &Acl) -> Result<()> {
+        let ino = seen.ino;
+        let old = match is_default {
+            true => seen.default_acl.as_ref().map_or_else(Bytes::new, Acl::to_value),
+            false => seen.acl.clone().unwrap_or_else(|| Acl::from_mode(seen.mode)).to_value(),
+        };
+
+        self.flush_permissions(ino).await;
+        let swapped = self.apply(cred, Op::SwapAcl { ino, entry, is_default, old, new: new.to_value() }).await;
+        self.mark_attrs_stale(ino);
+        swapped.map(drop)
     }
 
     /// Removes an extended attribute.

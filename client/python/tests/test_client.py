@@ -110,6 +110,16 @@ def test_tables_import_scan_and_write_conditionally(client, root, tmp_path):
     assert table.get("k/7") is None
 
 
+def test_a_tree_is_shared_and_closed_again(client, root):
+    client.access.share(root, "g:ops", write=True)
+    assert client.access.sharing(root).shares == {"g:ops": "write"}
+    client.access.share(root, "g:audit")
+    with pytest.warns(UserWarning) as caught:
+        client.access.unshare(root, "g:ops")
+    assert any("still shared with g:audit" in str(each.message) for each in caught)
+    assert client.access.sharing(root).shares == {"g:audit": "read"}
+
+
 def test_the_catalog_leads_to_data_under_a_policy(client, root, tmp_path):
     def command(*args):
         subprocess.run(["weft", *map(str, args)], check=True, stdout=subprocess.DEVNULL)

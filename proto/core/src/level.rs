@@ -124,9 +124,11 @@ impl Op {
     pub fn level(&self) -> FeatureLevel {
         match self {
             Op::Held { items, .. } => highest(items.iter().map(WriteBackItem::level)),
-            Op::Switches { .. } | Op::Revise { .. } | Op::RmdirUnless { .. } | Op::PinFor { .. } => {
-                FeatureLevel::REFERENCES
-            }
+            Op::Switches { .. }
+            | Op::Revise { .. }
+            | Op::RmdirUnless { .. }
+            | Op::PinFor { .. }
+            | Op::SwapAcl { .. } => FeatureLevel::REFERENCES,
             Op::LeaseForRemoval { .. } => FeatureLevel::TREE_REMOVAL,
             Op::Mirror(MirrorOp::CarrySnapshots { .. }) | Op::CopyFromSnapshot { .. } => FeatureLevel::BACKUP,
             Op::Mirror(MirrorOp::VerifyDeep) => FeatureLevel::RECOVERY,

@@ -56,6 +56,25 @@ async fn a_group_shares_a_model_and_takes_over_from_a_leaver() {
     assert!(removed.warnings.iter().any(|warning| warning.contains("still shared with g:risk")));
     assert!(is_denied(&eve, "/v/all/m/2/f").await);
 
+    // In the guide's closed volume, the owner and a colleague each share both their files with ops.
+    let ops = user(&cluster, &admin, "olga", "--group ops").await;
+    let readers = [Grantee::Group("ops".into())];
+    ben.create_dir("/risk/exp").await.unwrap();
+    ben.write("/risk/other", "1").await.unwrap();
+    ada.create_dir("/risk/exp/run").await.unwrap();
+    ada.write("/risk/exp/run/log", "1").await.unwrap();
+    assert!(sharing::share(&ada, "/risk/exp", &readers, Access::Write).await.is_err());
+    assert!(sharing::share(&ada, "/risk", &readers, Access::Read).await.is_err());
+    for member in [&ben, &ada] {
+        sharing::share(member, "/risk/exp", &readers, Access::Read).await.unwrap();
+        ops.read("/risk/exp/run/log").await.unwrap();
+        assert!(is_denied(&ops, "/risk/other").await);
+
+        sharing::unshare(member, "/risk/exp", &readers).await.unwrap();
+        assert!(ops.metadata("/risk/exp").await.is_err());
+    }
+    ada.remove_dir_all("/risk/exp/run").await.unwrap();
+
     admin.run("weft user set ben --group sales");
     ben.client().refresh_map().await.unwrap();
     assert!(is_denied(&ben, "/v/all/m/1/f").await);

@@ -5,9 +5,9 @@ use weft_client::{Attr, Cred, Kind};
 use weft_core::access::{EXECUTE, Object, STICKY, Who, verdict};
 
 use super::grantee::{Resolver, Subject};
-use super::rights::{Acls, is_open_to_all};
+use super::rights::{Acls, is_open_to_all, is_private};
 use super::tree::{Node, Sample, Walk};
-use super::{Access, Grantee, Report};
+use super::{Access, Grantee, Report, passage};
 use crate::error::{Error, Result};
 
 /// Gives exactly this access to a tree, and to what is created in it later. Needs feature level 12.
@@ -34,14 +34,14 @@ struct Grant {
 impl Grant {
     async fn run(&self, fs: &Fs) -> Result<Report> {
         let path = self.top.shown();
-        let mut warnings = self.obstacles(fs).await?;
-        let is_top_changed = self.top.store_top(fs, self.acls(&self.top)).await?;
+        let is_top_changed = self.top.store_top(fs, &|seen: &Attr| self.acls(&self.top, seen)).await?;
+        let mut warnings = Box::pin(self.open_way(fs)).await?;
 
         let mut walk = Walk::below(fs, &self.top);
         let mut left_out = Sample::default();
         while let Some(node) = walk.next_node().await? {
             let attr = &node.inode.found;
-            let acls = self.acls(&node);
+            let acls = self.acls(&node, attr);
             // Every reader of a release registers in its `.dependents`, which must stay open to all.
             let is_registry = node.path.ends_with(".dependents") && attr.mode == 0o1777 && attr.acl.is_none();
             if attr.kind == Kind::Symlink || is_registry {
@@ -53,7 +53,8 @@ impl Grant {
                 continue;
             }
 
-            match node.store(fs, acls).await {
+            let stored = node.store(fs, &|seen: &Attr| self.acls(&node, seen)).await;
+            match stored {
                 Err(error)
                     if error.is_unwritable() && is_open_to_all(attr, self.access_at(&node)) && !self.is_named(attr) => {
                 }
@@ -75,8 +76,7 @@ impl Grant {
         if node.path.iter().any(|name| name == ".@kafka" || name == ".kafka") { Access::Read } else { self.access }
     }
 
-    fn acls(&self, node: &Node) -> Acls {
-        let attr = &node.inode.found;
+    fn acls(&self, node: &Node, attr: &Attr) -> Acls {
         let access = self.access_at(node);
         let owner = self.top.inode.found.uid;
         self.subjects.iter().fold(Acls::of(attr), |acls, subject| acls.grant(attr, subject.who, access, owner))
@@ -93,11 +93,12 @@ impl Grant {
         if node.inode.volume.info().tenant != self.top.inode.volume.info().tenant {
             return Some("it is a volume of another tenant");
         }
-        if [self.caller, self.top.inode.found.uid].contains(&attr.uid) || *new == Acls::of(attr) {
+        let is_own = attr.uid == self.caller || (self.caller == 0 && attr.uid == self.top.inode.found.uid);
+        if is_own || *new == Acls::of(attr) {
             return None;
         }
 
-        if attr.acl.is_some() && attr.mode & 0o077 == 0 {
+        if is_private(attr) {
             Some("its owner has made it private")
         } else if attr.kind != Kind::Directory && attr.nlink > 1 && !self.is_named(attr) {
             Some("it is another user's, and may have hard links outside the tree")
@@ -106,8 +107,8 @@ impl Grant {
         }
     }
 
-    /// The directories above are not opened: that would expose their other entries.
-    async fn obstacles(&self, fs: &Fs) -> Result<Vec<String>> {
+    /// Opens [passages](passage) in the directories above. Returns warnings of those, and of the remaining obstacles.
+    async fn open_way(&self, fs: &Fs) -> Result<Vec<String>> {
         let mut found = Vec::new();
         for dir in self.top.path.ancestors().skip(1) {
             let attr = fs.metadata(dir).await?;
@@ -115,9 +116,16 @@ impl Grant {
                 // No inode has the id `u32::MAX`.
                 let uid = if let Who::User(uid) = subject.who { uid } else { u32::MAX };
                 let cred = Cred { uid, gid: u32::MAX, gids: subject.gids.clone(), ..Cred::default() };
-                if !verdict(&cred, Object::from(&attr), EXECUTE).is_allowed() {
-                    let name = &subject.name;
-                    let dir = dir.display();
+                if verdict(&cred, Object::from(&attr), EXECUTE).is_allowed() {
+                    continue;
+                }
+
+                let is_opened = Box::pin(passage::open(fs, dir, &self.top.path, subject.who)).await?;
+                let name = &subject.name;
+                let dir = dir.display();
+                if is_opened {
+                    found.push(format!("{name} cannot list {dir}, but now reaches the entries that admit it by name"));
+                } else {
                     found.push(format!("{name} cannot reach it through {dir}: `weft share {dir} --with {name}`"));
                 }
             }

@@ -5,7 +5,7 @@
 use serde::Serialize;
 use weft_client::fs::Fs;
 use weft_client::governance::TenantId;
-use weft_client::{Kind, SetAttr};
+use weft_client::{Attr, Kind, SetAttr};
 use weft_core::access::Who;
 use weft_core::access::principal::OWN_UIDS;
 
@@ -106,16 +106,18 @@ impl Transfer<'_> {
         Ok(walk.failures.describe("These entries could not be listed or changed"))
     }
 
+    fn acls(&self, attr: &Attr) -> Acls {
+        let acls = Acls::of(attr).transfer(Who::User(self.from), Who::User(self.to));
+        if attr.uid == self.from && is_sealed(attr) && attr.kind != Kind::Symlink {
+            return acls.grant(attr, Who::User(self.to), Access::Read, self.to);
+        }
+        acls
+    }
+
     async fn change(&self, node: &Node) -> Result<bool> {
         let attr = &node.inode.found;
-        let is_owned = attr.uid == self.from;
-        let mut acls = Acls::of(attr).transfer(Who::User(self.from), Who::User(self.to));
-        if is_owned && is_sealed(attr) && attr.kind != Kind::Symlink {
-            acls = acls.grant(attr, Who::User(self.to), Access::Read, self.to);
-        }
-
-        let changes_owner = is_owned && !is_sealed(attr);
-        if !changes_owner && acls == Acls::of(attr) {
+        let changes_owner = attr.uid == self.from && !is_sealed(attr);
+        if !changes_owner && self.acls(attr) == Acls::of(attr) {
             return Ok(false);
         }
         check_tenant(&format!("{}: the successor", node.shown()), self.tenant, node.inode.volume.info().tenant)?;
@@ -123,7 +125,7 @@ impl Transfer<'_> {
             return Ok(true);
         }
 
-        node.store(self.fs, acls).await?;
+        node.store(self.fs, &|seen: &Attr| self.acls(seen)).await?;
         if changes_owner {
             // The cluster gives a user the same number as uid and gid.
             let has_personal_group =

@@ -5,6 +5,7 @@
 mod grant;
 mod grantee;
 mod hand_over;
+mod passage;
 mod remove;
 mod rights;
 mod show;

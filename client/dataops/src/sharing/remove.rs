@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use weft_client::fs::Fs;
 use weft_client::{Attr, Kind, Volume};
-use weft_core::access::Who;
+use weft_core::access::{Who, owns};
 
 use super::grantee::{Resolver, Subject};
-use super::rights::Acls;
+use super::rights::{Acls, is_private};
 use super::tree::{Node, Sample, Walk};
-use super::{Grantee, Report, show};
+use super::{Grantee, Report, passage, show};
 use crate::error::{Error, Result};
 
 /// Ends shares of a tree. The warnings say what still grants access. [`Grantee::Others`] are removed only at the top,
@@ -28,9 +28,10 @@ async fn remove(fs: &Fs, top: &Node, mut subjects: Vec<Subject>) -> Result<Repor
     let path = top.shown();
     let remaining = without(&top.inode.found, &subjects);
     let is_closed = remaining.access.mode() & 0o077 == 0;
-    let is_top_changed = top.store_top(fs, remaining).await?;
+    let is_top_changed = top.store_top(fs, &|seen: &Attr| without(seen, &subjects)).await?;
     subjects.retain(|subject| subject.who != Who::Others);
 
+    let caller = fs.client().effective_cred(fs.cred())?;
     let mut walk = Walk::below(fs, top);
     let mut volumes = BTreeMap::from([(top.inode.volume.id(), top.inode.volume.clone())]);
     let mut kept = Sample::default();
@@ -44,8 +45,16 @@ async fn remove(fs: &Fs, top: &Node, mut subjects: Vec<Subject>) -> Result<Repor
         }
 
         volumes.entry(node.inode.volume.id()).or_insert_with(|| node.inode.volume.clone());
-        let result = node.store(fs, without(&node.inode.found, &subjects)).await;
+        let result = node.store(fs, &|seen: &Attr| without(seen, &subjects)).await;
         walk.note(result)?;
+
+        // It admits only its owner.
+        if is_private(&node.inode.found) && !owns(&caller, node.inode.found.uid) {
+            walk.skip(&node);
+        }
+    }
+    for subject in &subjects {
+        Box::pin(passage::close(fs, &top.path, subject.who)).await?;
     }
 
     let mut warnings = open_ways(fs, &path).await?;

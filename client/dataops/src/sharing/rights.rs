@@ -74,6 +74,11 @@ pub(super) fn is_sealed(attr: &Attr) -> bool {
     attr.flags().has(Flags::SEALED)
 }
 
+/// Whether the mode masks all entries of its ACL.
+pub(super) fn is_private(attr: &Attr) -> bool {
+    attr.acl.is_some() && attr.mode & 0o077 == 0
+}
+
 /// Whether users without an entry have this access.
 pub(super) fn is_open_to_all(attr: &Attr, access: Access) -> bool {
     let wanted = wanted(attr, access);

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use weft_client::fs::Fs;
-use weft_core::access::{WRITE, Who, owns};
+use weft_core::access::{EXECUTE, WRITE, Who, owns};
 
 use super::grantee::Resolver;
 use super::rights::Acls;
@@ -73,10 +73,10 @@ pub async fn show(fs: &Fs, path: &str) -> Result<Sharing> {
     Ok(Sharing { path: top.shown(), owner, shares, public: attr.mode & 0o007 != 0, may_change })
 }
 
-/// `None` if the mask leaves it no rights.
+/// `None` if the mask leaves it no rights, or it is only a passage.
 fn entry(acls: &Acls, who: Who, with: String) -> Option<Share> {
     match acls.access.effective(who).or_else(|| acls.default.as_ref()?.effective(who))? {
-        0 => None,
+        0 | EXECUTE => None,
         rights => Some(Share { with, write: rights & WRITE != 0 }),
     }
 }

@@ -2,10 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use futures::StreamExt;
 use weft_client::fs::{Entries, Fs};
 use weft_client::releases::MANIFEST;
-use weft_client::{Flags, Kind, Refusal, Resolved, XattrMode, XattrName};
+use weft_client::{Attr, Flags, Kind, Refusal, Resolved};
 use weft_core::access::Acl;
 use weft_core::limits::MAX_ACL;
 
@@ -15,6 +16,8 @@ use crate::path::{canonicalize, normalize};
 
 /// The most entries that a message names.
 const MAX_LISTED: usize = 20;
+/// How often a change of one inode is tried while others change it too.
+const MAX_ATTEMPTS: usize = 32;
 
 /// An inode and its path.
 #[derive(Clone)]
@@ -35,27 +38,39 @@ impl Node {
         self.path.display().to_string()
     }
 
-    /// Stores the ACLs that differ, and returns whether any did.
-    pub(super) async fn store(&self, fs: &Fs, new: Acls) -> Result<bool> {
-        let old = Acls::of(&self.inode.found);
+    /// Stores the ACLs that `change` computes, and returns whether any differed. It starts again after another's change.
+    pub(super) async fn store(&self, fs: &Fs, change: &(dyn Fn(&Attr) -> Acls + Sync)) -> Result<bool> {
+        let mut attr = self.inode.found.clone();
+        for _ in 1..MAX_ATTEMPTS {
+            match self.try_store(fs, &attr, change(&attr)).await {
+                Err(error) if error.refusal() == Some(&Refusal::Changed) => {}
+                result => return result,
+            }
+            attr = Box::pin(self.inode.volume.getattr(fs.cred(), attr.ino)).await.at(&self.path)?;
+        }
+        self.try_store(fs, &attr, change(&attr)).await
+    }
+
+    async fn try_store(&self, fs: &Fs, seen: &Attr, new: Acls) -> Result<bool> {
+        let old = Acls::of(seen);
         if new.access != old.access {
-            self.set(fs, "system.posix_acl_access", &new.access).await?;
+            self.swap(fs, seen, false, &new.access).await?;
         }
         if new.default != old.default
             && let Some(default) = &new.default
         {
-            self.set(fs, "system.posix_acl_default", default).await?;
+            self.swap(fs, seen, true, default).await?;
         }
         Ok(new != old)
     }
 
     /// As [`Node::store`], for the path that the user gave.
-    pub(super) async fn store_top(&self, fs: &Fs, new: Acls) -> Result<bool> {
-        self.store(fs, new).await.map_err(|error| {
+    pub(super) async fn store_top(&self, fs: &Fs, change: &(dyn Fn(&Attr) -> Acls + Sync)) -> Result<bool> {
+        self.store(fs, change).await.map_err(|error| {
             if error.refusal() != Some(&Refusal::NotPermitted) {
                 return error;
             }
-            Error::Denied(format!("only its owner or an administrator changes how {} is shared", self.shown()))
+            Error::Denied(format!("only its owner or an administrator changes this share of {}", self.shown()))
         })
     }
 
@@ -66,16 +81,15 @@ impl Node {
         is_version.then(|| self.path.join(MANIFEST))
     }
 
-    async fn set(&self, fs: &Fs, name: &'static str, acl: &Acl) -> Result<()> {
-        let value = acl.to_value();
-        if Acl::parse(&value).is_none() {
+    async fn swap(&self, fs: &Fs, seen: &Attr, is_default: bool, acl: &Acl) -> Result<()> {
+        if Acl::parse(&acl.to_value()).is_none() {
             let why = format!("{}: an ACL has at most {MAX_ACL} entries: share with groups", self.shown());
             return Err(Error::Invalid(why));
         }
 
-        let name = XattrName::parse(name).map_err(weft_client::Error::from)?;
-        let set = self.inode.volume.set_xattr(fs.cred(), self.inode.found.ino, name, value, XattrMode::Set);
-        Box::pin(set).await.at(&self.path)
+        let entry =
+            self.path.file_name().map_or_else(Bytes::new, |name| Bytes::copy_from_slice(name.as_encoded_bytes()));
+        Box::pin(self.inode.volume.swap_acl(fs.cred(), seen, entry, is_default, acl)).await.at(&self.path)
     }
 }
 

@@ -126,6 +126,9 @@ pub enum Op {
     RmdirUnless { parent: Ino, name: Name, dir: Ino, xattr: XattrName, value: Bytes },
     /// As [`Op::Pin`], for a user who owns the directory `dir`, and may only search the volume's root. `Snapshot`.
     PinFor { id: u64, dir: Ino },
+    /// Replaces an inode's access or default ACL, or `Changed` unless it is `old`. A mode counts as a minimal access ACL.
+    /// `entry` is the inode's name. It also serves sealed inodes, and colleagues in a shared tree. `Done`.
+    SwapAcl { ino: Ino, entry: Bytes, is_default: bool, old: Bytes, new: Bytes },
 }
 
 impl Op {
@@ -148,6 +151,7 @@ impl Op {
             | Op::CopyRange { .. }
             | Op::CopyFromSnapshot { .. }
             | Op::SetXattr { .. }
+            | Op::SwapAcl { .. }
             | Op::MakeJunction { .. }
             | Op::Lease { .. }
             | Op::TakeSnapshot { .. }

@@ -1,6 +1,7 @@
 //! ACLs, the umask and `O_TMPFILE`, with one test per rule.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use weft_core::access::{Acl, Who};
 use weft_core::entry::{Caller, Cred};
 use weft_core::ids::{ClientId, Ino};
 use weft_core::machine;
@@ -182,4 +183,37 @@ fn tmpfile_is_either_linked_or_reclaimed() {
     // An unlinked file cannot be linked again.
     assert!(group.on_behalf(cred(OWNER, 0), Op::Unlink { parent: dir, name: name("first") }).is_ok());
     assert_eq!(group.on_behalf(cred(OWNER, 0), link(first.ino, "again")), Err(Refusal::NoEntry));
+}
+
+#[test]
+fn the_owner_of_a_tree_swaps_a_colleagues_acl_within_its_own_rights() {
+    let mut group = Group::new();
+    let created = |reply: Result<Outcome, Refusal>| match reply {
+        Ok(Outcome::Created { attr, .. }) => attr.ino,
+        other => panic!("{other:?}"),
+    };
+    let open = |ino| Op::Setattr { ino, set: SetAttr { mode: Some(0o777), ..SetAttr::default() } };
+    group.ask(open(Ino::ROOT)).unwrap();
+    let parent = created(group.ask_as(OWNER, Op::Mkdir { parent: Ino::ROOT, name: name("d"), mode: 0o777 }));
+    group.ask(open(parent)).unwrap();
+    let ino = created(group.ask_as(FRIEND, Op::Create { parent, name: name("f"), mode: 0o600, exclusive: true }));
+
+    let swap = |old: &Acl, new: &Acl| Op::SwapAcl {
+        ino,
+        entry: "f".into(),
+        is_default: false,
+        old: old.to_value(),
+        new: new.to_value(),
+    };
+    let private = Acl::from_mode(0o600);
+    let shared = private.clone().with_entry(Who::User(OWNER), Some(4));
+    assert_eq!(group.ask_as(OWNER, swap(&private, &shared)), Err(Refusal::NotPermitted));
+    group.ask_as(FRIEND, swap(&private, &shared)).unwrap();
+
+    let grant = |who, rights| swap(&shared, &shared.clone().with_entry(who, Some(rights)));
+    assert_eq!(group.ask_as(STRANGER, swap(&shared, &private)), Err(Refusal::NotPermitted));
+    assert_eq!(group.ask_as(OWNER, grant(Who::Group(9), 6)), Err(Refusal::NotPermitted));
+    assert_eq!(group.ask_as(OWNER, grant(Who::Others, 4)), Err(Refusal::NotPermitted));
+    group.ask_as(OWNER, grant(Who::Group(9), 4)).unwrap();
+    assert_eq!(group.ask_as(FRIEND, grant(Who::Group(8), 4)), Err(Refusal::Changed));
 }

@@ -204,6 +204,7 @@ impl Tree {
             | Op::Revise { .. }
             | Op::RmdirUnless { .. }
             | Op::PinFor { .. }
+            | Op::SwapAcl { .. }
             | Op::Label { .. }
             | Op::Reserve { .. }
             | Op::LeaseForRemoval { .. }

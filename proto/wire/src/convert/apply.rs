@@ -259,6 +259,13 @@ fn wire_op(op: &Op) -> WireOp {
             xattr: xattr.to_bytes(),
             value: value.clone(),
         }),
+        Op::SwapAcl { ino, entry, is_default, old, new } => WireOp::SwapAcl(pb::SwapAcl {
+            ino: ino.0,
+            entry: entry.clone(),
+            is_default: *is_default,
+            old: old.clone(),
+            new: new.clone(),
+        }),
         Op::PinFor { id, dir } => WireOp::PinFor(pb::PinFor { id: *id, dir: dir.0 }),
         Op::Seal { dir, entries } => WireOp::Seal(pb::Seal { dir: dir.0, entries: seal_entries(entries) }),
         Op::PutFiles { dir, mode, files: of } => {
@@ -390,6 +397,9 @@ fn parse_op(wire: WireOp) -> Result<Op, Refusal> {
             xattr: XattrName::parse(xattr)?,
             value,
         },
+        WireOp::SwapAcl(pb::SwapAcl { ino, entry, is_default, old, new }) => {
+            Op::SwapAcl { ino: parse_ino(ino)?, entry, is_default, old, new }
+        }
         WireOp::PinFor(pb::PinFor { id, dir }) => Op::PinFor { id, dir: parse_ino(dir)? },
         WireOp::Seal(pb::Seal { dir, entries }) => {
             Op::Seal { dir: parse_ino(dir)?, entries: parse_seal_entries(entries)? }

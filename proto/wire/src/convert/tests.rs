@@ -222,6 +222,13 @@ fn op() -> impl Strategy<Value = Op> {
             value
         }),
         (any::<u64>(), ino()).prop_map(|(id, dir)| Op::PinFor { id, dir }),
+        (ino(), blob(), any::<bool>(), blob(), blob()).prop_map(|(ino, entry, is_default, old, new)| Op::SwapAcl {
+            ino,
+            entry,
+            is_default,
+            old,
+            new
+        }),
         (ino(), vec((name(), revision()), 0..3)).prop_map(|(dir, entries)| Op::Seal { dir, entries }),
         (ino(), 0..0o7777u16, vec((name(), name().prop_map(|data| data.to_bytes())), 0..3))
             .prop_map(|(dir, mode, files)| Op::PutFiles { dir, mode, files }),

@@ -198,6 +198,7 @@ impl<'a> Judge<'a> {
             Op::Tmpfile { parent: ino, .. }
             | Op::Setattr { ino, .. }
             | Op::SetXattr { ino, .. }
+            | Op::SwapAcl { ino, .. }
             | Op::RemoveXattr { ino, .. }
             | Op::Seal { dir: ino, .. }
             | Op::Discard { dir: ino }

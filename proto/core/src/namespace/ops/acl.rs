@@ -2,17 +2,13 @@
 
 use bytes::Bytes;
 
-use crate::access::{self, Acl, READ, SGID};
+use crate::access::{self, Acl, SGID};
 use crate::ids::Ino;
-use crate::level::FeatureLevel;
-use crate::machine::has_level;
 use crate::name::XattrName;
 use crate::namespace::fail::Fail;
-use crate::namespace::flags::Flags;
 use crate::namespace::inode::{Inode, Kind};
 use crate::namespace::op::XattrMode;
 use crate::namespace::outcome::Outcome;
-use crate::namespace::records;
 use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 
@@ -20,8 +16,6 @@ const ACCESS: &[u8] = b"system.posix_acl_access";
 const DEFAULT: &[u8] = b"system.posix_acl_default";
 /// The length of a value with a version header and no entries, which means no ACL.
 const NO_ENTRIES: usize = 4;
-/// How far above a sealed inode its ledger is looked for.
-const MAX_SEALED_DEPTH: usize = 2048;
 
 /// Which of an inode's two ACLs is meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,15 +53,8 @@ pub(super) fn set(tx: &mut Tx<'_>, ino: Ino, list: AclKind, value: &Bytes, mode:
     if value.len() <= NO_ENTRIES {
         return remove(tx, ino, list);
     }
-    let mut inode = match owned(tx, ino) {
-        Err(Fail::Refused(Refusal::Sealed)) if list == AclKind::Access => shareable(tx, ino)?,
-        inode => inode?,
-    };
+    let mut inode = owned(tx, ino)?;
     let acl = Acl::parse(value).ok_or_else(|| Refusal::Invalid { why: "not an access list".into() })?;
-    if inode.flags().has(Flags::SEALED) && acl.mode() & 0o707 != inode.mode & 0o707 {
-        return Err(Refusal::Sealed.into());
-    }
-
     match (self::value(&inode, list).is_some(), mode) {
         (true, XattrMode::Create) => return Err(Refusal::XattrExists.into()),
         (false, XattrMode::Replace) => return Err(Refusal::NoXattr.into()),
@@ -103,36 +90,6 @@ fn owned(tx: &Tx<'_>, ino: Ino) -> Result<Inode, Fail> {
         return Err(Refusal::Unsupported { what: "an access list of a symbolic link".into() }.into());
     }
     if access::owns(tx.cred, inode.uid) { Ok(inode) } else { Err(Refusal::NotPermitted.into()) }
-}
-
-/// A sealed inode whose users and groups the caller may change: it owns the inode, or may read it and owns its ledger.
-fn shareable(tx: &Tx<'_>, ino: Ino) -> Result<Inode, Fail> {
-    let inode = tx.any_inode(ino)?;
-    if inode.kind == Kind::Symlink || !has_level(&tx.out, FeatureLevel::REFERENCES)? {
-        return Err(Refusal::Sealed.into());
-    }
-
-    let mut top = inode.clone();
-    for _ in 0..MAX_SEALED_DEPTH {
-        let parent = records::inode(&tx.out, tx.volume, top.parent)?;
-        if parent.flags().has(Flags::SEALED) {
-            top = parent;
-            continue;
-        }
-
-        // A ledger's history is no sealed tree. The author of a record must not hide it.
-        let is_in_ledger = parent.flags().has(Flags::LEDGER);
-        if is_in_ledger && !top.is_sealed_tree() {
-            break;
-        }
-
-        let owns_ledger = is_in_ledger && parent.uid == tx.cred.uid;
-        if access::owns(tx.cred, inode.uid) || (owns_ledger && access::may(tx.cred, &inode, READ).is_ok()) {
-            return Ok(inode);
-        }
-        return Err(Refusal::NotPermitted.into());
-    }
-    Err(Refusal::Sealed.into())
 }
 
 fn put(tx: &mut Tx<'_>, ino: Ino, mut inode: Inode) -> Result<Outcome, Fail> {

@@ -1,0 +1,73 @@
+//! A *passage* is a group's search-only ACL entry in a closed directory, which leads to a share below it.
+
+use std::path::Path;
+
+use futures::StreamExt;
+use weft_client::fs::Fs;
+use weft_client::{Attr, Kind};
+use weft_core::access::{EXECUTE, Who};
+
+use super::rights::Acls;
+use super::tree::Node;
+use crate::error::{Result, optional};
+
+/// Opens one, unless the caller may not, or it would expose other entries than the way to `shared`. A user gets none,
+/// because its entry would hide the rights of its groups.
+pub(super) async fn open(fs: &Fs, dir: &Path, shared: &Path, who: Who) -> Result<bool> {
+    let node = Node { path: dir.into(), inode: fs.locate_fenced(dir).await? };
+    let closes_new_entries = node.inode.found.default_acl.as_ref().is_some_and(|acl| acl.mode() & 0o007 == 0);
+    if !matches!(who, Who::Group(_)) || !closes_new_entries {
+        return Ok(false);
+    }
+
+    // A directory on the way that is open to others would expose its own entries.
+    let is_exposed = |path: &Path, attr: &Attr| path != shared && attr.mode & 0o007 != 0;
+    change_unless(fs, &node, &is_exposed, who, Some(EXECUTE)).await
+}
+
+/// Closes those above `unshared` that lead to no other share.
+pub(super) async fn close(fs: &Fs, unshared: &Path, who: Who) -> Result<()> {
+    let is_shared = |_: &Path, attr: &Attr| Acls::of(attr).access.effective(who).is_some();
+    for dir in unshared.ancestors().skip(1) {
+        let node = Node { path: dir.into(), inode: fs.locate_fenced(dir).await? };
+        let is_passage = Acls::of(&node.inode.found).access.effective(who) == Some(EXECUTE);
+        if !is_passage || !change_unless(fs, &node, &is_shared, who, None).await? {
+            break;
+        }
+    }
+    Ok(())
+}
+
+type Objection<'a> = &'a (dyn Fn(&Path, &Attr) -> bool + Sync + 'a);
+
+/// Returns false if an entry of the directory stands against the change, or the caller may not make it.
+async fn change_unless(fs: &Fs, dir: &Node, objects: Objection<'_>, who: Who, rights: Option<u8>) -> Result<bool> {
+    let change = |attr: &Attr| {
+        let mut acls = Acls::of(attr);
+        if acls.access.effective(who).is_none_or(|has| has == EXECUTE) {
+            acls.access = acls.access.with_entry(who, rights);
+        }
+        acls
+    };
+
+    let changed = match has_entry(fs, &dir.path, objects).await {
+        Ok(false) => dir.store(fs, &change).await,
+        found => found.map(|_| false),
+    };
+    match changed {
+        Err(error) if error.is_unwritable() => Ok(false),
+        changed => changed,
+    }
+}
+
+async fn has_entry(fs: &Fs, dir: &Path, matches: Objection<'_>) -> Result<bool> {
+    let mut entries = fs.read_dir(dir).await?;
+    while let Some(entry) = entries.next().await {
+        let entry = entry?;
+        let attr = optional(Box::pin(entry.metadata()).await)?;
+        if attr.is_some_and(|attr| attr.kind != Kind::Symlink && matches(entry.path(), &attr)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
