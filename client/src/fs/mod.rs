@@ -94,6 +94,13 @@ impl Fs {
         Ok(Fs { confined: Some(Arc::new(root)), ..self.clone() })
     }
 
+    /// A view that is [confined](Fs::confine) to a volume, which needs no junction.
+    pub async fn of_volume(client: Client, cred: Cred, name: &str) -> crate::Result<Fs> {
+        let fs = Fs::new(client, cred);
+        let root = fs.client.root_of(&fs.cred, fs.client.volume(name).await?).await?;
+        Ok(Fs { confined: Some(Arc::new(root)), ..fs })
+    }
+
     /// Keeps a [confined](Fs::confine) view in its volume, for a caller that carries inode numbers from one call to the
     /// next. After a rollback or a promotion it still reads that volume, and changes fail with
     /// [`Reason::Replaced`](crate::Reason), as do those through the handles that it locates.

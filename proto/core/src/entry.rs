@@ -58,10 +58,17 @@ pub struct Cred {
 impl Cred {
     /// No process id has this bit.
     const GUEST: u32 = 1 << 31;
+    /// Neither a process id nor the tag of an origin.
+    pub(crate) const ADMINISTRATOR: u32 = 1 << 29;
 
     /// The superuser, for internal operations.
     pub fn root() -> Cred {
         Cred::default()
+    }
+
+    /// The superuser, also for a cluster administrator whose credential lacks uid 0, who could add a user that has it.
+    pub fn administrator() -> Cred {
+        Cred { pid: Cred::ADMINISTRATOR, ..Cred::root() }
     }
 
     /// Marks a *guest*: a local user of a shared mount other than the one who mounted. It passes no strict policy. The

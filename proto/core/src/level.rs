@@ -310,6 +310,7 @@ impl SiteCommand {
                     | Change::MarkUncovered { .. }
                     | Change::ReserveGid { .. }
                     | Change::MirrorGids { .. }
+                    | Change::NoteHandOver { .. }
                     | Change::MarkCovered { .. }
                     | Change::DeferSearch { .. }
                     | Change::NoteDoubts { .. }

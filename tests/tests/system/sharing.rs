@@ -81,7 +81,14 @@ async fn a_group_shares_a_model_and_takes_over_from_a_leaver() {
 
     assert_eq!(admin.json("weft user hand-over ada --to eve --dry-run --json")["paths"], json!([model]));
     assert_eq!(admin.json("weft share /v/all/m --json")["owner"], "ada");
-    admin.run("weft user hand-over ada --to eve");
+
+    // An administrator without uid 0, and a volume without a junction.
+    admin.run("weft user add boss --role admin --uids 4321 --out boss; weft volume create loose --no-junction");
+    let loose = Fs::of_volume(ada.client().clone(), ada.cred().clone(), "loose").await.unwrap();
+    loose.write("/notes", "1").await.unwrap();
+    let handed = admin.json("WEFT_CREDENTIAL=boss weft user hand-over ada --to eve --json");
+    assert_eq!(handed["paths"], json!([model, "loose:/notes"]));
+    assert!(admin.run("weft audit --json").contains("from user ada to user eve"));
     assert_eq!(admin.json("weft user hand-over ada --to eve --json")["changed"], 0);
     eve.read("/v/all/m/1/f").await.unwrap();
     publish(&eve).await;

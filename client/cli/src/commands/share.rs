@@ -21,7 +21,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: ShareArgs) -> Result<(), Failure
 
 /// Gives a leaver's files to another user.
 pub(super) async fn hand_over(to: &ConnectArgs, args: HandOverArgs, json: bool) -> Result<(), Failure> {
-    let fs = Fs::new(connect_fs(to).await?.client().clone(), Cred::root());
+    let fs = Fs::new(connect_fs(to).await?.client().clone(), Cred::administrator());
     let report = Box::pin(sharing::hand_over(&fs, &args.leaver, &args.to, &args.paths, args.dry_run)).await;
     close(fs.client()).await?;
 
@@ -42,12 +42,13 @@ async fn as_administrator(fs: Fs, path: &str) -> Result<Fs, Failure> {
         return Ok(fs);
     }
     let Whoami::User(user) = fs.client().whoami().await.doing("look up the current user")? else { return Ok(fs) };
-    if !user.is_admin() || !user.uids.contains(0) {
+    let may_be_root = user.is_cluster_admin() || (user.is_admin() && user.uids.contains(0));
+    if !may_be_root {
         return Ok(fs);
     }
 
     // A tenant's root is `nobody` outside its volumes.
-    let root = Fs::new(fs.client().clone(), Cred::root());
+    let root = Fs::new(fs.client().clone(), Cred::administrator());
     let found = root.locate(path.trim_start_matches("weft:")).await;
     let is_root = user.is_cluster_admin() || found.is_ok_and(|found| found.volume.info().tenant == user.tenant);
     Ok(if is_root { root } else { fs })

@@ -2,12 +2,15 @@
 //!
 //! A sealed version keeps its owner, which identifies its pins. The successor gets the right to read it.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 use weft_client::fs::Fs;
-use weft_client::governance::TenantId;
+use weft_client::governance::{Change, TenantId};
 use weft_client::{Attr, Kind, SetAttr};
 use weft_core::access::Who;
 use weft_core::access::principal::OWN_UIDS;
+use weft_core::ids::VolumeId;
 
 use super::Access;
 use super::grantee::{check_tenant, find_live_user, find_user, own_uid};
@@ -19,7 +22,7 @@ use crate::error::{At, Error, Result};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct HandOver {
-    /// The topmost of the leaver's paths.
+    /// The topmost of the leaver's paths. In a volume without a junction, they are `VOLUME:PATH`.
     pub paths: Vec<String>,
     /// The number of files and directories.
     pub changed: u64,
@@ -29,10 +32,11 @@ pub struct HandOver {
     pub warnings: Vec<String>,
 }
 
-/// Hands over what `leaver` owns in these trees, and its ACL entries within its own directories. `fs` must act as root.
+/// Hands over what `leaver` owns in these trees, and its ACL entries within its own directories.
+/// `/` includes the volumes without a junction. `fs` must act as root: see [`weft_client::Cred::administrator`].
 pub async fn hand_over(fs: &Fs, leaver: &str, successor: &str, paths: &[String], dry_run: bool) -> Result<HandOver> {
     if fs.client().effective_cred(fs.cred())?.uid != 0 {
-        return Err(Error::Denied("only an administrator whose credential may act as uid 0 changes owners".into()));
+        return Err(Error::Denied("ask a cluster administrator, or a tenant's that may act as uid 0".into()));
     }
     if leaver == successor {
         return Err(Error::Invalid("the leaver and the successor are the same user".into()));
@@ -49,8 +53,26 @@ pub async fn hand_over(fs: &Fs, leaver: &str, successor: &str, paths: &[String],
 
     let mut report = HandOver { dry_run, ..HandOver::default() };
     let mut failures = Vec::new();
+    let mut visited = BTreeSet::new();
+    let is_everywhere = tops.iter().any(|top| top.path.parent().is_none());
     for top in tops {
-        failures.extend(Box::pin(transfer.tree(top, &mut report)).await?);
+        if !dry_run {
+            let note = Change::NoteHandOver {
+                tenant: old.tenant,
+                leaver: leaver.into(),
+                successor: successor.into(),
+                path: top.shown(),
+            };
+            Box::pin(fs.client().govern(note)).await?;
+        }
+        failures.extend(Box::pin(transfer.tree(top, &mut report, &mut visited)).await?);
+    }
+    if is_everywhere {
+        for volume in fs.client().volumes().await? {
+            if volume.is_live() && !visited.contains(&volume.id) {
+                failures.extend(Box::pin(transfer.unattached(&volume.name, &mut report)).await?);
+            }
+        }
     }
     if !failures.is_empty() {
         return Err(Error::Denied(format!(
@@ -76,8 +98,22 @@ struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
+    /// As [`Transfer::tree`], for a volume that no path leads to.
+    async fn unattached(&self, name: &str, report: &mut HandOver) -> Result<Option<String>> {
+        let fs = Box::pin(Fs::of_volume(self.fs.client().clone(), self.fs.cred().clone(), name)).await?;
+        let top = Node { path: "/".into(), inode: fs.locate_fenced("/").await? };
+
+        let transfer = Transfer { fs: &fs, from: self.from, to: self.to, tenant: self.tenant, dry_run: self.dry_run };
+        let first = report.paths.len();
+        let failures = Box::pin(transfer.tree(top, report, &mut BTreeSet::new())).await?;
+        for path in &mut report.paths[first..] {
+            *path = format!("{name}:{path}");
+        }
+        Ok(failures.map(|list| format!("In volume {name}: {list}")))
+    }
+
     /// Returns the list of failures, if there are any.
-    async fn tree(&self, top: Node, report: &mut HandOver) -> Result<Option<String>> {
+    async fn tree(&self, top: Node, report: &mut HandOver, visited: &mut BTreeSet<VolumeId>) -> Result<Option<String>> {
         let mut walk = Walk::below(self.fs, &top);
         // The topmost owned entry changes after its contents, so that a repetition finds the ACL entries below it.
         let mut owned: Option<Node> = None;
@@ -93,6 +129,7 @@ impl Transfer<'_> {
             }
 
             let Some(node) = next else { break };
+            visited.insert(node.inode.volume.id());
             if owned.is_some() {
                 let result = self.change(&node).await;
                 walk.note(result)?;

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use futures::StreamExt;
+use rustix::io::Errno;
 use weft_client::fs::{Entries, Fs};
 use weft_client::releases::MANIFEST;
 use weft_client::{Attr, Flags, Kind, Refusal, Resolved};
@@ -165,6 +166,8 @@ impl Walk {
                     self.manifest = node.manifest();
                     return Ok(Some(node));
                 }
+                // A confined view ends at junctions.
+                Err(error) if error.errno() == Errno::XDEV.raw_os_error() => {}
                 Err(error) if !self.is_skipped(&error.path) => self.note(Err(error.into()))?,
                 _ => {}
             }

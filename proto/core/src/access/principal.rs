@@ -106,6 +106,9 @@ impl Principal {
             principal: self.id,
             tenant: self.tenant,
         };
+        if claimed.uid == 0 && claimed.pid == Cred::ADMINISTRATOR && self.is_cluster_admin() {
+            return Ok(cred);
+        }
         if let Some((uid, gid)) = self.federated_ids().filter(|_| claimed.uid != NOBODY) {
             return Ok(Cred { uid, gid, ..cred });
         }
@@ -261,6 +264,11 @@ mod tests {
         let cred = anna().speak(&claimed(0, 0, &[100])).unwrap();
         assert_eq!((cred.uid, cred.gid, cred.gids.len()), (NOBODY, NOBODY, 0));
         let root = Principal { uids: IdRanges::all(), gids: IdRanges::all(), ..anna() };
+        for (tenant, role, uid) in [(0, ADMIN, 0), (1, ADMIN, NOBODY), (0, "governance", NOBODY)] {
+            let user = Principal { tenant: TenantId(tenant), roles: vec![role.into()], ..Principal::default() };
+            assert_eq!(user.speak(&Cred::administrator()).unwrap().uid, uid);
+            assert_eq!(user.speak(&Cred::root()).unwrap().uid, NOBODY);
+        }
         assert_eq!(root.speak(&claimed(0, 0, &[])).unwrap().uid, 0);
     }
 

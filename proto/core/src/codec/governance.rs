@@ -62,6 +62,7 @@ code_enum!(Change {
     2 => DeletePolicy { name },
     231 => ReserveGid { tenant, group },
     232 => MirrorGids { space, groups },
+    233 => NoteHandOver { tenant, leaver, successor, path },
     3 => SetUser { name, groups, roles },
     4 => Request { policy, path, reason, seconds },
     5 => Decide { id, state },

@@ -52,6 +52,8 @@ pub enum Change {
     ReserveGid { tenant: TenantId, group: String },
     /// Reserves the gids of the groups of a mirror's source. Nodes only; needs feature level 12.
     MirrorGids { space: SpaceId, groups: Vec<String> },
+    /// Records that the hand-over of a tree begins. Administrators only; needs feature level 12.
+    NoteHandOver { tenant: TenantId, leaver: String, successor: String, path: String },
     /// Ends the grants that have run out. Nodes only.
     Expire,
     /// Adds to the audit trail. Nodes only.
@@ -247,6 +249,9 @@ pub(crate) fn apply_from(
         }
         Change::DeleteTenant { name } => cx.delete_tenant(name)?,
         Change::ReserveGid { tenant, group } => super::grantees::reserve(&mut cx, *tenant, group)?,
+        Change::NoteHandOver { tenant, leaver, successor, path } => {
+            super::grantees::note_hand_over(&mut cx, *tenant, leaver, successor, path)?
+        }
         Change::Propose(change) => proposals::create(&mut cx, change)?,
         Change::DecideProposal { id, state } => proposals::decide(&mut cx, *id, *state)?,
         Change::ApproveProposal { id } => proposals::approve(&mut cx, *id)?,

@@ -13,10 +13,13 @@ use crate::ids::TenantId;
 use crate::level::FeatureLevel;
 use crate::machine::has_level;
 use crate::namespace::fail::Fail;
+use crate::refusal::Refusal;
 use crate::site::records::get;
 use crate::site::trust;
 use crate::view::{View, ViewError};
 use crate::{codec, keys};
+
+const MAX_PATH_BYTES: u64 = 4096;
 
 /// A group's tenant and name.
 type Group = (TenantId, String);
@@ -91,6 +94,25 @@ pub(super) fn reserve(cx: &mut Context<'_, '_>, tenant: TenantId, name: &str) ->
 
     cx.out.put(keys::site_group_gid(gid), codec::encode(&group));
     super::reserved_gids::add(cx, &full_name)
+}
+
+/// Records a hand-over in the trail of the leaver's tenant.
+pub(super) fn note_hand_over(
+    cx: &mut Context<'_, '_>,
+    tenant: TenantId,
+    leaver: &str,
+    successor: &str,
+    path: &str,
+) -> Result<(), Fail> {
+    let author = cx.user()?;
+    if !author.is_admin() || !governs(author, tenant) {
+        return Err(Refusal::NotTrusted { why: "only the leaver's administrators hand over its files".into() }.into());
+    }
+
+    check_name(leaver)?;
+    check_name(successor)?;
+    Refusal::check_size("the path", path.len() as u64, MAX_PATH_BYTES)?;
+    cx.record(tenant, "hand-over-begun", format!("from user {leaver} to user {successor}, in {path}"))
 }
 
 /// Refuses a user whose groups would give it the gid of another group.
