@@ -45,7 +45,7 @@ impl ReservedGids {
     ///
     /// # Errors
     /// The bytes are malformed.
-    pub fn decode(bytes: &Bytes) -> Result<ReservedGids, CodecError> {
+    pub fn decode(bytes: &[u8]) -> Result<ReservedGids, CodecError> {
         if bytes.is_empty() { Ok(ReservedGids::default()) } else { codec::decode(bytes) }
     }
 

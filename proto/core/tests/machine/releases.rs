@@ -76,7 +76,7 @@ impl Group {
         String::from_utf8(bytes.to_vec()).unwrap()
     }
 
-    fn ask_as(&mut self, uid: u32, op: Op) -> Result<Outcome, Refusal> {
+    pub(crate) fn ask_as(&mut self, uid: u32, op: Op) -> Result<Outcome, Refusal> {
         self.seq += 1;
         let caller = Caller { cred: Cred { uid, gid: uid, ..Cred::default() }, ..self.caller(self.seq) };
         self.apply(&self.request(caller, op)).reply
