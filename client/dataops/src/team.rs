@@ -3,14 +3,17 @@
 //! Experiments, topics and MLflow's models have flat names, so a default ACL on their directory covers all of them. Each
 //! team therefore has volumes of its own. An attribute of the root names the team, and is set before any other change.
 
+use std::collections::BTreeSet;
+
 use futures::future::LocalBoxFuture;
 use serde::Serialize;
 use weft_client::fs::Fs;
 use weft_client::governance::{Change, TenantId};
-use weft_client::{Cred, Ino, Refusal, Resolved, SetAttr, Whoami, XattrMode, XattrName, site};
+use weft_client::{Cred, Ino, Refusal, SetAttr, SlotRef, Volume, Whoami, XattrMode, XattrName, site};
 
 use crate::error::{At, Error, Result, optional};
 use crate::governance::tenants;
+use crate::locate::{Location, volume_paths};
 use crate::sharing::{self, Access, Grantee};
 
 /// With the modes of their roots. The sticky bit keeps members from replacing the Kafka gateways' directory, whose
@@ -54,9 +57,9 @@ pub fn init<'a>(
         let mut warnings = Vec::new();
         let mut paths = [const { String::new() }; VOLUMES.len()];
         for (path, (kind, mode)) in paths.iter_mut().zip(VOLUMES) {
-            *path = Box::pin(setup.volume(kind)).await?;
+            *path = Box::pin(setup.volume(kind, mode)).await?;
             let path = path.as_str();
-            Box::pin(setup.admit_members(path, mode)).await?;
+            Box::pin(setup.admit_members(path)).await?;
 
             if !readers.is_empty() {
                 warnings.extend(Box::pin(sharing::share(&setup.fs, path, readers, Access::Read)).await?.warnings);
@@ -77,7 +80,7 @@ struct Setup {
     prefix: String,
 }
 
-/// What is at `/NAME`.
+/// What is at `/NAME` or, if that is free, in an unattached volume of that name.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Absent,
@@ -117,8 +120,9 @@ impl Setup {
         Ok(Setup { fs: Fs::new(client.clone(), Cred::root()), group: group.into(), tenant, prefix })
     }
 
-    /// The path of the team's volume of one kind, which is created if necessary.
-    async fn volume(&self, kind: &str) -> Result<String> {
+    /// The path of the team's volume of one kind, which is created if necessary. A new one is attached last,
+    /// because its root is world-writable at first.
+    async fn volume(&self, kind: &str, mode: u16) -> Result<String> {
         let prefixed = format!("{}-{kind}", self.prefix);
 
         // A tenant's volume with the usual name would hide the gateways' default path from all other tenants.
@@ -127,12 +131,12 @@ impl Setup {
         let path = format!("/{name}");
 
         let client = self.fs.client();
-        let volume = match self.state(name).await? {
-            State::Ours => return Ok(path),
-            State::Unused => client.volume(name).await?,
+        let state = self.state(name).await?;
+        let volume = match state {
+            State::Ours | State::Unused => client.volume(name).await?,
             State::Absent => {
                 let replication = client.volume(site::ROOT_VOLUME).await?.info().replication;
-                client.create_tenant_volume(self.tenant, name, replication, Some(path.as_bytes())).await.at(&path)?
+                client.create_tenant_volume(self.tenant, name, replication, None).await.at(&path)?
             }
             State::Taken => {
                 return Err(Error::Exists(format!(
@@ -141,18 +145,32 @@ impl Setup {
             }
         };
 
-        let group = bytes::Bytes::from(self.group.clone());
-        volume.set_xattr(self.fs.cred(), Ino::ROOT, team_xattr(), group, XattrMode::Create).await.at(&path)?;
+        let cred = self.fs.cred();
+        if state != State::Ours {
+            let group = bytes::Bytes::from(self.group.clone());
+            volume.set_xattr(cred, Ino::ROOT, team_xattr(), group, XattrMode::Create).await.at(&path)?;
+        }
+        if volume.getattr(cred, Ino::ROOT).await.at(&path)?.default_acl.is_none() {
+            volume.setattr(cred, Ino::ROOT, SetAttr { mode: Some(mode), ..SetAttr::default() }).await.at(&path)?;
+        }
+
+        if optional(self.fs.locate_symlink(&path).await)?.is_none() {
+            let place = client.resolve_parent(cred, path.as_bytes()).await.at(&path)?;
+            let slot = SlotRef { space: volume.info().space, slot: volume.info().slot };
+            place.volume.create_junction(cred, place.parent, place.name, slot).await.at(&path)?;
+        } else if Box::pin(self.state(name)).await? != State::Ours {
+            return Err(Error::Exists(format!("{path} was created meanwhile: try again")));
+        }
         Ok(path)
     }
 
     /// A repetition leaves the tree alone, in which members and gateways may have narrowed their entries.
-    async fn admit_members(&self, path: &str, mode: u16) -> Result<()> {
+    async fn admit_members(&self, path: &str) -> Result<()> {
         let members = Grantee::Group(self.group.clone());
         let name = members.to_string();
-        if self.fs.metadata(path).await?.default_acl.is_none() {
-            self.fs.set_metadata(path, SetAttr { mode: Some(mode), ..SetAttr::default() }).await?;
-        } else if sharing::show(&self.fs, path).await?.shares.iter().any(|share| share.write && share.with == name) {
+        if self.fs.metadata(path).await?.default_acl.is_some()
+            && sharing::show(&self.fs, path).await?.shares.iter().any(|share| share.write && share.with == name)
+        {
             return Ok(());
         }
 
@@ -162,15 +180,27 @@ impl Setup {
 
     async fn state(&self, name: &str) -> Result<State> {
         let path = format!("/{name}");
-        let Some(Resolved { volume, found }) = optional(self.fs.locate_symlink(&path).await)? else {
-            let is_elsewhere = self.fs.client().volumes().await?.iter().any(|each| each.name == name && each.is_live());
-            return Ok(if is_elsewhere { State::Taken } else { State::Absent });
+        let client = self.fs.client();
+        let volume = match optional(self.fs.locate_symlink(&path).await)? {
+            Some(entry) if entry.found.ino == Ino::ROOT => entry.volume,
+            Some(_) => return Ok(State::Taken),
+            None => {
+                if !client.volumes().await?.iter().any(|each| each.name == name && each.is_live()) {
+                    return Ok(State::Absent);
+                }
+                let volume = client.volume(name).await?;
+                if !self.is_unattached(&volume).await? {
+                    return Ok(State::Taken);
+                }
+                volume
+            }
         };
         let info = volume.info();
-        if found.ino != Ino::ROOT || info.name != name || info.tenant.0 != self.tenant || !volume.is_live() {
+        if info.name != name || info.tenant.0 != self.tenant || !volume.is_live() {
             return Ok(State::Taken);
         }
 
+        let found = volume.getattr(self.fs.cred(), Ino::ROOT).await.at(&path)?;
         let is_unused = found.size == 0 && found.uid == 0 && found.acl.is_none() && found.default_acl.is_none();
         match volume.get_xattr(self.fs.cred(), Ino::ROOT, team_xattr()).await {
             Ok(group) if group == self.group => Ok(State::Ours),
@@ -178,6 +208,11 @@ impl Setup {
             Ok(_) | Err(weft_client::Error::Refused(Refusal::NoXattr)) => Ok(State::Taken),
             Err(error) => Err(error).at(path),
         }
+    }
+
+    async fn is_unattached(&self, volume: &Volume) -> Result<bool> {
+        let found = volume_paths(&self.fs, &BTreeSet::from([volume.id()])).await?;
+        Ok(found.values().all(|paths| matches!(paths.location(), Location::Unattached)))
     }
 }
 

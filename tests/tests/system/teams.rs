@@ -28,6 +28,8 @@ fn colleagues_carry_on_and_teams_stay_apart() {
     let admin = cluster.shell();
     admin.run("umask 022; mkdir tree; echo 1 >tree/f; weft put -r tree /experiments; weft tenant create lab");
 
+    // An interrupted call leaves such a volume.
+    admin.run("weft volume create models --no-junction");
     let risk = admin.json("weft team init risk --readers g:audit --json");
     assert_eq!([&risk["models"], &risk["experiments"]], ["/models", "/risk-experiments"]);
     assert_eq!(admin.json("weft team init ads --json")["models"], "/ads-models");
