@@ -35,7 +35,8 @@ call --aws-sigv4 aws:amz:us-east-1:s3 -H x-amz-content-sha256:UNSIGNED-PAYLOAD \
 weft cat /datasets/raw/large | cmp - large
 
 hub=https://api.example.org/hub/api
-weft stat /models/risk/m || call $hub/repos/create --json '{"organization": "risk", "name": "m"}'
+weft stat /models/risk/m || call $hub/repos/create --json '{"organization": "risk", "name": "m", "private": true}'
+call $hub/repos/create --json '{"name": "own", "private": true}'
 call $hub/models/risk/m/commit/main --json '{"key": "header", "value": {"summary": "more"}}
 {"key": "file", "value": {"path": "'$AWS_ACCESS_KEY_ID'", "encoding": "base64", "content": "eA=="}}'
 """
@@ -123,3 +124,5 @@ with ExitStack() as servers:
     for person in ["ben", "cleo"]:
         succeed(person, local(UPLOADS))
     succeed("ben", "weft model show /models/risk/m@2")
+    assert "not in the catalog" in run("ben", "weft catalog show /models/risk/m").stderr
+    assert "permission denied" in run("ben", "weft ls /models/cleo/own").stderr

@@ -91,7 +91,7 @@ pub(super) async fn info(repo: &Repo<'_>, dialect: Dialect, revision: &str) -> R
         "id": repo.id,
         "sha": tree.commit_id,
         "author": repo.id.split_once('/').map(|(team, _)| team),
-        "private": repo.caller.fs.metadata(&repo.path).await?.mode & 0o077 == 0,
+        "private": repo.releases.is_private(&repo.path).await?,
         "lastModified": info.map(|info| dialect.time(&info.time)),
         "tags": info.map_or(&[][..], |info| &info.tags),
         "downloads": 0,

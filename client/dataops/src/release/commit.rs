@@ -6,16 +6,17 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::BoxFuture;
-use futures::{FutureExt, TryStreamExt};
 use tokio::time::Instant;
-use weft_client::{Flags, SetAttr};
+use weft_client::Flags;
 
 use super::content::sha256;
 use super::erase::permitted;
 use super::history::note;
 use super::identity::Identities;
 use super::ledger::{Ledger, lost_race, user_name};
+use super::private::make_private;
 use super::publish::Filled;
 use super::read_back::{self, Claim, unproven};
 use super::reference::parse_version;
@@ -145,7 +146,8 @@ impl Tree {
 }
 
 impl Releases {
-    /// Creates a path without versions, and returns whether it is new. Only its owner can enter a private one.
+    /// Creates a path without versions, and returns whether it is new. A private one admits its owner and, unless
+    /// its directory has the owner's name, the groups that the directory is shared with.
     pub fn create<'a>(&'a self, path: &'a str, is_private: bool) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
             if optional(self.ledger(path).await)?.is_some() {
@@ -157,7 +159,7 @@ impl Releases {
             let parent = self.make_team(split(&path).0, &user).await?;
             let is_new = parent.entry(split(&path).1).await?.is_none();
             if is_private {
-                make_private(&parent, split(&path).1).await?;
+                Box::pin(make_private(&parent, split(&path).1, &user)).await?;
             }
 
             let created = Ledger::create(&self.fs, &path, self.kind, &user).await;
@@ -291,7 +293,7 @@ impl Releases {
         }
         provenance.identities = Identities::of(&self.fs, &info).await?;
 
-        let is_private = ledger.volume.getattr(self.fs.cred(), ledger.ino).await.at(&ledger.path)?.mode & 0o077 == 0;
+        let is_private = self.is_private(&ledger.path).await?;
         let is_listed = !is_private && (base.version() == 0 || ledger.is_listed(base.version()).await? != Some(false));
 
         let mut origins = Origins::default();
@@ -325,24 +327,6 @@ impl Releases {
         let target = optional(path::canonicalize(&self.fs, &join(&tree.directory, path)).await)?;
         Ok(target.and_then(|target| Some(target.strip_prefix(&join(&tree.directory, ""))?.to_string())))
     }
-}
-
-/// An empty directory may be there already.
-async fn make_private(parent: &Dir, name: &str) -> Result<()> {
-    let dir = parent.make_shared(name, 0o700).await?;
-    if dir.attr.mode & 0o077 != 0 && dir.fs.read_dir(&dir.path).await?.try_next().await?.is_none() {
-        dir.fs.set_metadata(&dir.path, SetAttr { mode: Some(0o700), ..SetAttr::default() }).await?;
-    }
-
-    let uid = dir.fs.client().effective_cred(dir.fs.cred())?.uid;
-    let attr = dir.fs.metadata(&dir.path).await?;
-    if attr.mode & 0o077 != 0 || attr.uid != uid {
-        return Err(Error::Invalid(format!(
-            "{} exists, and others can read it: remove it, or use another name",
-            dir.path
-        )));
-    }
-    Ok(())
 }
 
 impl Ledger {

@@ -25,6 +25,7 @@ mod origins;
 mod partial;
 mod pending;
 mod pins;
+mod private;
 mod protect;
 mod prune;
 mod publish;
