@@ -14,7 +14,9 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
 use futures::future::BoxFuture;
+use maud::html;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 use weft_client::fs::Fs;
 use weft_client::{Caller, Identities, Refusal, Whoami};
@@ -24,13 +26,15 @@ use crate::error::Error;
 use crate::layout::{self, Page};
 use crate::server::Peer;
 use crate::session::{Holder, Session, is_same, new_token, parse_stored_id};
-use crate::{App, MAX_FORM_BYTES, SignIn, sign_in};
+use crate::{App, MAX_FORM_BYTES, SignIn, sign_in, tasks};
 
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; \
     frame-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
 /// How long a page that needs no quorum waits for the check of a key.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
+const UNFINISHED: &str = "This is not finished. Reload the page until it shows the result. If it shows neither progress \
+    nor a result, the change may be incomplete.";
 
 type Fields = HashMap<String, String>;
 
@@ -52,30 +56,37 @@ impl User {
         Redirect::to(to)
     }
 
-    /// As [`User::after`], for work that may outlast the request. It goes on then, and the page says `unfinished`.
+    /// As [`User::after`], for work that may outlast the request. It goes on then, and later pages report it.
     pub(crate) async fn after_task(
         &self,
         work: BoxFuture<'static, weft_dataops::Result<String>>,
-        unfinished: &str,
+        title: String,
         to: &str,
     ) -> Redirect {
         let user = self.clone();
-        let task = tokio::spawn(async move {
+        let (sender, mut result) = oneshot::channel::<Notice>();
+        tokio::spawn(async move {
             let done = work.await;
             if let Err(error) = &done {
                 tracing::warn!(%error, user = %user.session.user, "a change in the console failed");
             }
             // The user's connection must outlive the work.
             drop(user);
-            done
+            // The session may have ended.
+            let _ = sender.send(done.map_err(|error| Error::from(error).message));
         });
 
-        let result = match timeout(PAGE_TIMEOUT * 3 / 4, task).await {
-            Ok(Ok(done)) => done.map_err(Error::from),
-            Ok(Err(panic)) => Err(Error::new(StatusCode::INTERNAL_SERVER_ERROR, panic)),
-            Err(_) => Err(Error::new(StatusCode::ACCEPTED, unfinished)),
+        let waited = timeout(PAGE_TIMEOUT * 3 / 4, &mut result).await;
+        let notice = match waited {
+            Ok(Ok(notice)) => notice,
+            Ok(Err(_)) => Err(format!("{title} failed: {}", tasks::ABORTED)),
+            Err(_) => {
+                self.session.tasks.add(title, result);
+                Err(UNFINISHED.into())
+            }
         };
-        self.after(result, to)
+        *self.notice.lock() = Some(notice);
+        Redirect::to(to)
     }
 }
 
@@ -145,7 +156,13 @@ pub(crate) async fn require_user(State(app): State<App>, request: Request, next:
     if let Some(page) = response.extensions_mut().remove::<Page>() {
         let page = if app.monitor.is_standby() { page.on_standby() } else { page };
         let shown = waiting.is_some().then(|| app.cookies.clear(Cookie::Notice));
-        return (response.status(), shown, layout::frame(&page, &user.session, waiting)).into_response();
+        // A refresh replaces only the body, so it must not take the results.
+        let tasks = if is_refresh {
+            html! {}
+        } else {
+            user.session.tasks.report()
+        };
+        return (response.status(), shown, layout::frame(&page, &user.session, waiting, &tasks)).into_response();
     }
 
     let notice = user.notice.lock().take().map(|notice| AppendHeaders(app.cookies.set_notice(notice)));

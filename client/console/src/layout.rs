@@ -87,7 +87,7 @@ pub(crate) fn document(title: &str, body: Markup) -> Markup {
     }
 }
 
-pub(crate) fn frame(page: &Page, session: &Session, notice: Option<Result<String, String>>) -> Markup {
+pub(crate) fn frame(page: &Page, session: &Session, notice: Option<Result<String, String>>, tasks: &Markup) -> Markup {
     let body = html! {
         a.skip href="#content" { "Skip to the content" }
         header {
@@ -107,6 +107,7 @@ pub(crate) fn frame(page: &Page, session: &Session, notice: Option<Result<String
         main #content .wide[page.is_wide] {
             h1 { (page.title) }
             @if let Some(notice) = notice { (banner(&notice)) }
+            (tasks)
             p.banner.bad #offline role="alert" hidden { "The console does not answer. This page is out of date." }
             div data-live[page.is_live] { (page.body) }
         }

@@ -19,6 +19,7 @@ mod server;
 mod session;
 mod sign_in;
 mod sso;
+mod tasks;
 
 use std::sync::Arc;
 use std::time::Duration;

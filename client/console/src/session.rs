@@ -13,6 +13,8 @@ use parking_lot::Mutex;
 use ring::hmac;
 use subtle::ConstantTimeEq;
 
+use crate::tasks::Tasks;
+
 pub(crate) const LIFETIME: Duration = Duration::from_secs(12 * 3600);
 const MAX_SESSIONS: usize = 10_000;
 const MAX_SESSIONS_PER_KEY: usize = 32;
@@ -46,6 +48,7 @@ pub(crate) struct Session {
     pub(crate) user: String,
     pub(crate) is_admin: bool,
     pub(crate) csrf: String,
+    pub(crate) tasks: Tasks,
     /// It stays in the cache after its end, because its key may still be cached as valid.
     has_ended: AtomicBool,
     began: Instant,
@@ -88,7 +91,8 @@ impl Sessions {
         }
 
         let csrf = csrf_token(&id);
-        let session = Session { id, key, user, is_admin, csrf, has_ended: false.into(), began: Instant::now() };
+        let tasks = Tasks::default();
+        let session = Session { id, key, user, is_admin, csrf, tasks, has_ended: false.into(), began: Instant::now() };
         open.entry(session.id.clone()).or_insert(Arc::new(session)).clone()
     }
 

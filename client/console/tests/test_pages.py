@@ -130,6 +130,20 @@ def test_runs_are_edited_deleted_and_restored(sign_in, mlflow):
         expect(page.get_by_text("No run matches")).to_be_visible()
 
 
+def test_a_model_among_many_artifacts_is_registered_by_its_path(sign_in, mlflow):
+    experiment = mlflow.post("experiments/create", name="crowded")["experiment_id"]
+    run = mlflow.run(experiment, "many", {}, [])
+    sh("mkdir -p many/artifacts/z; cd many/artifacts; touch $(seq 100); echo 1 >z/weights")
+    sh(f"weft put -r many/artifacts /experiments/{experiment}/runs/{run}/")
+
+    page = sign_in("admin")
+    page.goto(f"/runs/{run}")
+    page.get_by_placeholder("runs:/").fill(f"runs:/{run}/z")
+    page.get_by_label("Register as").fill("crowded")
+    page.get_by_role("button", name="Register model").click()
+    expect(page.get_by_role("status")).to_contain_text("version 1 of crowded")
+
+
 def test_links_lead_from_data_to_run_to_model_and_back(sign_in, ids, api):
     page = sign_in("admin")
     page.goto("/catalog/datasets/sales")

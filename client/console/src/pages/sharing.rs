@@ -90,9 +90,8 @@ pub(crate) async fn change(
 ) -> Redirect {
     let path = text_path_of(&uri);
     let page = url(BASE, &path);
-    let unfinished =
-        "The change goes on, and has not reached all files yet. `weft share` repeats it and reports its end.";
-    user.after_task(Box::pin(apply(fs, path, form)), unfinished, &page).await
+    let title = format!("Changing the access of {} to {path}", form.with.trim());
+    user.after_task(Box::pin(apply(fs, path, form)), title, &page).await
 }
 
 async fn apply(fs: Fs, path: String, form: Change) -> weft_dataops::Result<String> {

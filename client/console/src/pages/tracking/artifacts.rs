@@ -27,6 +27,8 @@ pub(super) struct Artifacts {
     pub(super) listing: Markup,
     /// The directories that hold a model, relative to the root. MLflow 2 logs its models there.
     pub(super) models: Vec<String>,
+    /// Whether all entries were examined.
+    pub(super) is_complete: bool,
 }
 
 pub(super) async fn render(fs: &Fs, root: &Path) -> Result<Artifacts> {
@@ -55,7 +57,7 @@ pub(super) async fn render(fs: &Fs, root: &Path) -> Result<Artifacts> {
         .filter_map(|file| file.path.strip_prefix(root).unwrap_or(&file.path).parent()?.to_str().map(String::from))
         .collect();
     if files.is_empty() && budget > 0 {
-        return Ok(Artifacts { listing: html! {}, models });
+        return Ok(Artifacts { listing: html! {}, models, is_complete: true });
     }
 
     let name = |file: &Artifact| file.path.strip_prefix(root).unwrap_or(&file.path).display().to_string();
@@ -76,5 +78,5 @@ pub(super) async fn render(fs: &Fs, root: &Path) -> Result<Artifacts> {
         } } }))
         @if budget == 0 { p { a href=(url("/files", root)) { "Browse all artifacts" } } }
     };
-    Ok(Artifacts { listing, models })
+    Ok(Artifacts { listing, models, is_complete: budget > 0 })
 }

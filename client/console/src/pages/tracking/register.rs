@@ -33,37 +33,60 @@ pub(crate) struct Wanted {
     name: String,
 }
 
-/// Nothing unless there is a model, and a name under which the user may publish it.
-pub(super) async fn form(tracking: &Tracking, user: &User, run: RunId, candidates: &[Candidate]) -> Result<Markup> {
-    if candidates.is_empty() {
+/// Nothing unless there is a model, and a name under which the user may publish it. A list that is incomplete
+/// gives way to a text field.
+pub(super) async fn form(
+    tracking: &Tracking,
+    user: &User,
+    run: RunId,
+    candidates: &[Candidate],
+    are_all: bool,
+) -> Result<Markup> {
+    if candidates.is_empty() && are_all {
         return Ok(html! {});
     }
 
     let may_create = rights::may_write(tracking.fs(), tracking.roots().models.clone()).await?;
-    let names = if may_create { Vec::new() } else { writable_models(tracking).await? };
+    let names = if may_create { None } else { writable_models(tracking).await? };
+    let hint = if may_create { "a new or existing model" } else { "a model that you may change" };
+    let sources = html! { @for each in candidates { option value=(each.source) { (each.label) } } };
     Ok(html! {
-        @if may_create || !names.is_empty() {
+        @if names.as_ref().is_none_or(|names| !names.is_empty()) {
             form.row method="post" action={ "/runs/" (run) "/register" } {
                 (csrf(&user.session))
-                label { "Model" select name="source" {
-                    @for each in candidates { option value=(each.source) { (each.label) } }
-                } }
+                label {
+                    "Model"
+                    @if are_all { select name="source" { (sources) } }
+                    @else { input name="source" required list="sources" placeholder="runs:/RUN/DIRECTORY"; }
+                }
                 label {
                     "Register as"
-                    @if may_create { input name="name" required placeholder="a new or existing model"; }
-                    @else { select name="name" { @for name in &names { option value=(name) { (name) } } } }
+                    @if let Some(names) = &names {
+                        select name="name" { @for name in names { option value=(name) { (name) } } }
+                    } @else { input name="name" required placeholder=(hint); }
                 }
                 button.primary { "Register model" }
+            }
+            @if !are_all {
+                datalist id="sources" { (sources) }
+                p.muted {
+                    "This run has too many artifacts to suggest all its models. Name another as "
+                    code { "runs:/" (run) "/DIRECTORY" } "."
+                }
             }
         }
     })
 }
 
-async fn writable_models(tracking: &Tracking) -> Result<Vec<String>> {
+/// `None` if there are too many to examine.
+async fn writable_models(tracking: &Tracking) -> Result<Option<Vec<String>>> {
     let entries: Vec<DirEntry> = match tracking.fs().read_dir(&tracking.roots().models).await {
         Err(error) if [Errno::NOENT, Errno::ACCESS].contains(&Errno::from_raw_os_error(error.errno())) => Vec::new(),
-        entries => entries?.take(MAX_EXAMINED).try_collect().await?,
+        entries => entries?.take(MAX_EXAMINED + 1).try_collect().await?,
     };
+    if entries.len() > MAX_EXAMINED {
+        return Ok(None);
+    }
 
     let mut names = Vec::new();
     let mut checks = Vec::new();
@@ -78,7 +101,7 @@ async fn writable_models(tracking: &Tracking) -> Result<Vec<String>> {
     }
 
     let allowed = try_join_all(checks).await?;
-    Ok(names.into_iter().zip(allowed).filter_map(|(name, is_allowed)| is_allowed.then_some(name)).collect())
+    Ok(Some(names.into_iter().zip(allowed).filter_map(|(name, is_allowed)| is_allowed.then_some(name)).collect()))
 }
 
 pub(crate) async fn send(
@@ -89,10 +112,9 @@ pub(crate) async fn send(
     Form(wanted): Form<Wanted>,
 ) -> Result<Redirect> {
     let id: RunId = id.parse()?;
+    let title = format!("Registering a version of {}", wanted.name.trim());
     let work = Box::pin(register(app.tracking(fs), wanted));
-    let unfinished =
-        "The model is still being copied. It is registered once this page lists the version: reload it later.";
-    Ok(user.after_task(work, unfinished, &format!("/runs/{id}")).await)
+    Ok(user.after_task(work, title, &format!("/runs/{id}")).await)
 }
 
 async fn register(tracking: Tracking, wanted: Wanted) -> weft_dataops::Result<String> {
@@ -106,7 +128,7 @@ async fn register(tracking: Tracking, wanted: Wanted) -> weft_dataops::Result<St
     }
 
     let mut new = NewVersion::default();
-    new.source = wanted.source;
+    new.source = wanted.source.trim().into();
     let version = tracking.register(name, new).await?;
 
     // Its only tag is that for the warnings of its publication.

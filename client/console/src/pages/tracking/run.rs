@@ -46,7 +46,7 @@ pub(crate) async fn show(
     for dir in &artifacts.models {
         candidates.push(Candidate { label: format!("artifacts/{dir}"), source: format!("runs:/{}/{dir}", run.id) });
     }
-    let registration = Box::pin(register::form(&tracking, &user, run.id, &candidates)).await?;
+    let registration = Box::pin(register::form(&tracking, &user, run.id, &candidates, artifacts.is_complete)).await?;
 
     let path = tracking.run_path(run.id);
     let rights = rights::at(tracking.fs(), path.as_ref()).await?;
