@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use weft_core::access::{Object, WRITE, verdict};
 use weft_core::governance::hints::{Birth, ReleaseIdentity};
 use weft_core::governance::{GovernAnswer, VolumeAsk};
 use weft_core::ids::Ino;
@@ -56,6 +57,21 @@ impl<'a> Liveness<'a> {
     pub(super) async fn is_gone_for_good(&self, release: &ReleaseIdentity) -> Result<bool, Refusal> {
         let can_ask_all = self.map.volumes_of(release.space).all(|volume| volume.is_live() || is_purged(volume));
         Ok(can_ask_all && self.volume_with(release).await?.is_none())
+    }
+
+    /// Whether the release's ledger exists, and its permissions let the caller change it.
+    pub(super) async fn may_retire(&self, cred: &Cred, release: &ReleaseIdentity) -> Result<bool, Refusal> {
+        let volumes: Vec<Volume> = self.map.volumes_of(release.space).cloned().collect();
+        for volume in &volumes {
+            if volume.is_live()
+                && let Some(ledger) = self.attr(volume, release.ledger.ino).await?
+                && ledger.btime == release.ledger.time
+                && verdict(cred, Object::from(&ledger), WRITE).is_allowed()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Whether a ledger is at a path.

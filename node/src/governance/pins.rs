@@ -57,8 +57,8 @@ impl Request<'_> {
         self.enforcer.reporter.change(Change::HoldPin { space, pin, holder: None }).await
     }
 
-    /// Fails if the pin's release exists, and otherwise forgets it. If the release cannot come back, the caller acts as
-    /// the pin's owner, since a colleague may have retired it.
+    /// Fails if the pin's release exists, and otherwise forgets it. If the release cannot come back, a writer of its
+    /// ledger acts as the pin's owner, since it may have retired a colleague's version.
     pub(super) async fn check_unpin(&self, group: &Group, cred: &mut Cred, pin: PinId) -> Result<(), Refusal> {
         if group.level()? < FeatureLevel::REFERENCES {
             return Ok(());
@@ -70,9 +70,11 @@ impl Request<'_> {
 
         let liveness = Liveness::new(reporter.site(), &self.enforcer.storage).await?;
         let Some(volume) = liveness.volume_with(&holder).await? else {
-            // A volume that is merely absent may have been left out of a restore.
-            let is_known = self.enforcer.map.index().volumes_of(holder.space).next().is_some();
-            if cred.uid != pin.uid && is_known && liveness.is_gone_for_good(&holder).await? {
+            if cred.uid != pin.uid
+                && self.user.sees(holder.tenant)
+                && liveness.may_retire(cred, &holder).await?
+                && liveness.is_gone_for_good(&holder).await?
+            {
                 cred.uid = pin.uid;
             }
             return reporter.change(Change::HoldPin { space, pin, holder: None }).await;
