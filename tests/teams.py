@@ -36,7 +36,7 @@ weft cat /datasets/raw/large | cmp - large
 
 hub=https://api.example.org/hub/api
 weft stat /models/risk/m || call $hub/repos/create --json '{"organization": "risk", "name": "m", "private": true}'
-call $hub/repos/create --json '{"name": "own", "private": true}'
+for name in own more; do call $hub/repos/create --json '{"name": "'$name'", "private": true}'; done
 call $hub/models/risk/m/commit/main --json '{"key": "header", "value": {"summary": "more"}}
 {"key": "file", "value": {"path": "'$AWS_ACCESS_KEY_ID'", "encoding": "base64", "content": "eA=="}}'
 """
@@ -125,4 +125,5 @@ with ExitStack() as servers:
         succeed(person, local(UPLOADS))
     succeed("ben", "weft model show /models/risk/m@2")
     assert "not in the catalog" in run("ben", "weft catalog show /models/risk/m").stderr
-    assert "permission denied" in run("ben", "weft ls /models/cleo/own").stderr
+    for name in ["own", "more"]:
+        assert "permission denied" in run("ben", f"weft ls /models/cleo/{name}").stderr

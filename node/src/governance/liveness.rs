@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use weft_core::access::{Object, WRITE, verdict};
+use weft_core::entry::Cred;
 use weft_core::governance::hints::{Birth, ReleaseIdentity};
 use weft_core::governance::{GovernAnswer, VolumeAsk};
 use weft_core::ids::Ino;
@@ -65,7 +66,7 @@ impl<'a> Liveness<'a> {
         for volume in &volumes {
             if volume.is_live()
                 && let Some(ledger) = self.attr(volume, release.ledger.ino).await?
-                && ledger.btime == release.ledger.time
+                && Birth::from(&ledger) == release.ledger
                 && verdict(cred, Object::from(&ledger), WRITE).is_allowed()
             {
                 return Ok(true);

@@ -26,7 +26,7 @@ use super::{Content, Entry, Info, Manifest, PublishOptions, Ref, Releases, Sourc
 use crate::RevisionCache;
 use crate::catalog::Catalog;
 use crate::dir::Dir;
-use crate::error::{At, Error, Result, optional, visible};
+use crate::error::{Error, Result, optional, visible};
 use crate::governance::inputs::Origins;
 use crate::path::{self, join, split};
 use crate::task::detached;

@@ -47,7 +47,7 @@ pub(super) async fn make_private(parent: &Dir, name: &str, user: &str) -> Result
 
     if is_own && fs.read_dir(&dir.path).await?.try_next().await?.is_none() {
         set(&dir, MARK, Bytes::from_static(b"1")).await?;
-        let is_personal = split(&parent.path).1 == user;
+        let is_personal = split(parent.path.trim_end_matches('/')).1 == user;
         match parent.attr.default_acl.as_ref().map(for_groups) {
             Some(acl) if !is_personal && !acl.is_mode() => set(&dir, "system.posix_acl_access", acl.to_value()).await?,
             _ if dir.attr.mode & 0o077 == 0 => {}
