@@ -74,6 +74,7 @@ mod identities;
 mod image;
 pub mod inheritance;
 mod lease;
+pub mod leavers;
 pub mod locate;
 mod locks;
 mod meta;

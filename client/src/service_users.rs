@@ -22,12 +22,6 @@ pub struct ServiceUser {
     pub holders: Vec<String>,
 }
 
-/// The names of those service users that a leaver may still be able to act as.
-pub fn held_by(all: &[ServiceUser], leaver: &str) -> Vec<String> {
-    let held = all.iter().filter(|each| !each.user.revoked && each.holders.iter().any(|name| name == leaver));
-    held.map(|each| each.user.principal.name.clone()).collect()
-}
-
 impl Client {
     /// Creates a service user of `group`. The `tenant` 0 is the caller's, and 0 `days` are a year.
     ///

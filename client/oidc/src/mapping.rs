@@ -135,21 +135,30 @@ impl Mapping {
     pub(crate) fn apply(&self, issuer: &str, claims: &Claims) -> Result<SignIn> {
         let claim = self.subject_claim.as_deref().unwrap_or("sub");
         let subject = text(claims, claim).ok_or_else(|| Error::Token(format!("it has no subject in `{claim}`")))?;
-        let groups = values(claims, &self.groups_claim);
 
         // The cluster must tell the subjects of one claim from those of another.
         let qualified = if claim == "sub" { issuer.to_string() } else { format!("{issuer}#{claim}") };
-        let refuse = |why: String| Error::NotAdmitted { issuer: qualified.clone(), subject: subject.clone(), why };
+        match self.admit(issuer, &subject, claims) {
+            Ok(mut person) => {
+                person.issuer = qualified;
+                person.subject = subject;
+                Ok(person)
+            }
+            Err(error) => Err(Error::NotAdmitted { issuer: qualified, subject, why: error.to_string() }),
+        }
+    }
 
+    /// The names, rights and ids that the claims give.
+    fn admit(&self, issuer: &str, subject: &str, claims: &Claims) -> Result<SignIn> {
+        let groups = values(claims, &self.groups_claim);
         self.check_complete(claims)?;
         if !self.required.is_empty() && !self.required.iter().any(|value| groups.contains(value)) {
             let why = match find(claims, &self.groups_claim) {
                 Some(_) => format!("your claim `{}` has none of the values that admit to Weft", self.groups_claim),
                 None => format!("the identity provider sent no claim `{}` for you", self.groups_claim),
             };
-            return Err(refuse(format!("{why}: ask to be added at the identity provider")));
+            return Err(Error::Denied(format!("{why}: ask to be added at the identity provider")));
         }
-        let tenant = self.tenant(claims).map_err(|error| refuse(error.to_string()))?;
 
         let hash = digest(&SHA256, format!("{issuer}\n{subject}").as_bytes());
         let hash = u128::from_be_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));
@@ -157,14 +166,12 @@ impl Mapping {
         label.truncate(label.floor_char_boundary(MAX_TEXT_BYTES));
 
         let mut person = SignIn::default();
-        person.issuer = qualified;
-        person.subject = subject;
         person.label = label;
         person.names = self.names(claims, (hash >> 64) as u64);
         person.groups = matching(&self.groups, &groups).into_iter().collect();
         person.roles = matching(&self.roles, &values(claims, self.roles_claim())).into_iter().collect();
         person.roles.retain(|role| role != FEDERATED);
-        person.tenant = tenant;
+        person.tenant = self.tenant(claims)?;
         person.uid = self.uid_claim.as_deref().map(|claim| id(claims, claim)).transpose()?;
         person.gid = self.gid_claim.as_deref().map(|claim| id(claims, claim)).transpose()?;
         person.uid_seed = hash as u64;
@@ -341,6 +348,15 @@ mod tests {
             assert_eq!(apply(&with_uid, json!({ "uidNumber": uid })).unwrap().uid, Some(1234));
         }
         assert!(apply(&with_uid, json!({ "uidNumber": -1 })).unwrap_err().contains("uidNumber"));
+    }
+
+    #[test]
+    fn a_refusal_for_an_incomplete_claim_names_the_person() {
+        let mapping = Mapping { groups: rules(&["a=risk"]), uid_claim: Some("uid".into()), ..Mapping::default() };
+        for claims in [json!({ "sub": "1" }), json!({ "sub": "1", "uid": 7, "_claim_names": { "groups": "src1" } })] {
+            let refused = mapping.apply("https://id.example", claims.as_object().unwrap());
+            assert!(matches!(refused, Err(Error::NotAdmitted { subject, .. }) if subject == "1"));
+        }
     }
 
     #[test]

@@ -20,7 +20,11 @@ pub(super) async fn sign_in(keys: &Keys<'_>, ask: pb::SignIn) -> Result<pb::Keys
     }
 
     let person = Box::new(parse(ask.clone()));
-    group.read_local(|view| accounts::check_claim(view, gateway.tenant, &person))??;
+    // These refusals describe other accounts. The state machine refuses a caller that is no gateway.
+    if gateway.is_admin() || gateway.roles.iter().any(|role| role == access_keys::GATEWAY) {
+        group.read_local(|view| accounts::check_claim(view, gateway.tenant, &person))??;
+        group.read_local(|view| accounts::check_newcomer(view, gateway.tenant, &person))??;
+    }
 
     let change = Change::SignIn { by: gateway.id, person };
     let outcome = propose_and_distribute(leader, group, SiteCommand::Govern { by: PrincipalId(0), change }).await;

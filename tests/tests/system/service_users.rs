@@ -9,7 +9,7 @@ fn members_manage_service_users_that_outlive_their_creator() {
     let admin = cluster.shell();
     let [ada, bob, eve, job] =
         ["ada", "bob", "eve", "job"].map(|name| admin.clone().with("WEFT_CREDENTIAL", admin.directory.join(name)));
-    admin.run("for name in ada bob; do weft user add $name --uids '*' --group risk --out $name; done");
+    admin.run("for name in ada bob cleo; do weft user add $name --uids '*' --group risk --out $name; done");
     admin.run("weft user add eve --uids '*' --group sales --out eve; weft mkdir -m 777 /out");
 
     ada.run("weft user add nightly --service-of risk --out job");
@@ -26,6 +26,8 @@ fn members_manage_service_users_that_outlive_their_creator() {
     assert_eq!(bob.json("weft user list --json")[0]["secret_holders"], json!(["ada", "bob"]));
     ada.run(&format!("weft key revoke {}", key["access_key"].as_str().unwrap()));
     assert_eq!(admin.json("weft user revoke ada --json")["service_users"], json!(["nightly"]));
+    assert_eq!(admin.json("weft user revoke cleo --json")["service_users"], json!(["nightly"]));
+    assert_eq!(admin.json("weft user revoke eve --json")["service_users"], json!([]));
 
     bob.run("weft user renew nightly --out job --replace");
     assert_eq!(job.run("weft cat /out/f"), "result");

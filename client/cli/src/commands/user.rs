@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use serde::Serialize;
 use serde_json::json;
 use weft_client::governance::{Change, Expr, Principal, TenantId};
-use weft_client::service_users::{self, ServiceUser};
+use weft_client::leavers::RemainingAccess;
+use weft_client::service_users::ServiceUser;
 use weft_client::sign_in::Account;
 use weft_client::{Client, KeyType, NewUser, Refusal, Timestamp, User, Whoami};
 use weft_core::access::principal::IdRanges;
@@ -339,20 +340,26 @@ fn describe_account(account: Account) -> serde_json::Value {
 async fn revoke(to: &ConnectArgs, name: &str, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let doing = format!("revoke user {name}");
-    let held = service_users::held_by(&client.service_users().await.doing(&doing)?, name);
-    let revoked = match own_service(&client, name).await.doing(&doing)? {
-        Some(service) => client.revoke_service_user(&service).await,
-        None => client.revoke_user(name).await.map(drop),
+    let remaining = match own_service(&client, name).await.doing(&doing)? {
+        Some(service) => {
+            client.revoke_service_user(&service).await.doing(&doing)?;
+            RemainingAccess::default()
+        }
+        None => {
+            // The report comes first, as callers may revoke themselves. Its failure must not prevent the revocation.
+            let remaining = Box::pin(client.remaining_access(name)).await;
+            client.revoke_user(name).await.doing(&doing)?;
+            remaining.doing(format!("list the remaining access of {name}, who is now revoked"))?
+        }
     };
-    revoked.doing(&doing)?;
 
-    if !held.is_empty() {
-        let why = format!("{name} got secrets of these service users, which still work: {}", held.join(", "));
-        output::warning(&Failure::new(why).hint("revoke each and add it again: it keeps its name and its files"));
+    for warning in remaining.warnings(name) {
+        output::warning(&Failure::new(warning));
     }
+    let RemainingAccess { service_users, other_users, .. } = remaining;
     output::done(
         json,
-        json!({ "name": name, "revoked": true, "service_users": held }),
+        json!({ "name": name, "revoked": true, "service_users": service_users, "other_users": other_users }),
         format!("revoked user {name}; this takes effect on every node within a second"),
     )?;
     close(&client).await

@@ -120,14 +120,15 @@ pub(crate) async fn change(
 }
 
 async fn revoke(fs: &Fs, name: &str) -> weft_client::Result<String> {
-    let services = fs.client().service_users().await?;
+    let remaining = Box::pin(fs.client().remaining_access(name)).await;
     fs.client().revoke_user(name).await?;
 
-    let held = weft_client::service_users::held_by(&services, name).join(", ");
-    if held.is_empty() {
-        return Ok(format!("User {name} is revoked."));
+    let mut sentences = vec![format!("User {name} is revoked")];
+    match remaining {
+        Ok(remaining) => sentences.extend(remaining.warnings(name)),
+        Err(error) => sentences.push(format!("Their service users could not be listed: {error}")),
     }
-    Ok(format!("User {name} is revoked, but got secrets of these service users: {held}. Revoke and add them again."))
+    Ok(format!("{}.", sentences.join(". ")))
 }
 
 fn matches(wanted: &str, user: &weft_client::User, account: Option<&Account>) -> bool {

@@ -36,11 +36,16 @@ pub fn list(view: &dyn View, caller: &Principal) -> Result<Vec<(User, Vec<String
     Ok(listed)
 }
 
-/// The names of the service users, other than revoked ones, of which `holder` got a secret.
+/// Whether `user` got a secret of `service`, or could have: colleagues share secrets, and a standby records no holder.
+pub fn may_hold_secret(user: &Principal, service: &Principal, holders: &[String]) -> bool {
+    holders.contains(&user.name) || manages(user, service)
+}
+
+/// The names of the service users, other than revoked ones, of which `holder` may have a secret.
 pub(super) fn held_by(view: &dyn View, holder: &Principal) -> Result<Vec<String>, ViewError> {
     let mut names = Vec::new();
     for user in trust::users(view)?.into_iter().filter(|user| !user.revoked && user.principal.is_service()) {
-        if holders(view, user.principal.id)?.contains(&holder.name) {
+        if may_hold_secret(holder, &user.principal, &holders(view, user.principal.id)?) {
             names.push(user.principal.name);
         }
     }

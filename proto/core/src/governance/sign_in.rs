@@ -93,13 +93,24 @@ pub(super) fn refuse(cx: &mut Context<'_, '_>, issuer: &str, subject: &str) -> R
     let Some(account) = accounts::find(cx.out, gateway.tenant, issuer, subject)? else { return Ok(()) };
     // An administrator's revocation stays as it is.
     let Some(User { principal, revoked: false, .. }) = access_keys::user(cx.out, account.user)? else { return Ok(()) };
+
+    // The revocation reaches the person's users at tenants' gateways too.
+    for other in accounts::at_tenants_gateways(cx.out, principal.id)? {
+        if let Some(user) = access_keys::user(cx.out, other.user)?.filter(|user| !user.revoked) {
+            record_refusal(cx, &user.principal)?;
+        }
+    }
+
     trust::apply(cx.out, cx.now, &TrustCommand::RevokeUser { name: principal.name.clone() })?;
     accounts::store(cx.out, &Account { is_readmitted: true, ..account });
+    record_refusal(cx, &principal)
+}
 
+fn record_refusal(cx: &mut Context<'_, '_>, principal: &Principal) -> Result<(), Fail> {
     let mut detail = format!("user {} ({}) was refused a sign-in", principal.name, principal.id);
-    let held = service_users::held_by(cx.out, &principal)?;
+    let held = service_users::held_by(cx.out, principal)?;
     if !held.is_empty() {
-        detail = format!("{detail}, and got secrets of the service users {}", held.join(", "));
+        detail = format!("{detail}, and may have secrets of the service users {}", held.join(", "));
     }
     cx.record(principal.tenant, "user-revoked", detail)
 }

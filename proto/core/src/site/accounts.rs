@@ -2,6 +2,7 @@
 //!
 //! Invariant: a person is identified only by issuer and subject, never by a name or an e-mail address.
 
+use super::access_keys;
 use super::records::{get, table};
 use crate::ids::{PrincipalId, TenantId};
 use crate::refusal::Refusal;
@@ -101,6 +102,44 @@ pub fn check_claim(view: &dyn View, scope: TenantId, person: &SignIn) -> Result<
     Ok(Ok(()))
 }
 
+/// Checks that a newcomer is not a person who was revoked under another issuer, as after a change of its URL.
+///
+/// A likeness only ever refuses: it proves too little to give the newcomer that person's user.
+///
+/// # Errors
+/// As [`find`].
+pub fn check_newcomer(view: &dyn View, scope: TenantId, person: &SignIn) -> Result<Result<(), Refusal>, ViewError> {
+    let scopes = [scope, TenantId(0)];
+    for scope in scopes {
+        if find(view, scope, &person.issuer, &person.subject)?.is_some() {
+            return Ok(Ok(()));
+        }
+    }
+
+    for other in all(view)? {
+        let is_alike = other.subject == person.subject || is_same_label(&other.label, &person.label);
+        if !is_alike || other.is_readmitted || other.issuer == person.issuer || !scopes.contains(&other.scope) {
+            continue;
+        }
+
+        if let Some(user) = access_keys::user(view, other.user)?.filter(|user| user.revoked) {
+            let name = user.principal.name;
+            let why = format!(
+                "an administrator has revoked user {name}, who has your subject, e-mail address or name at {}: \
+                 `weft user readmit {name}` ends that",
+                other.issuer
+            );
+            return Ok(Err(Refusal::NotTrusted { why }));
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// Whether two accounts' labels suggest one person.
+pub fn is_same_label(first: &str, second: &str) -> bool {
+    !first.is_empty() && first.eq_ignore_ascii_case(second)
+}
+
 /// An issuer's own URL has no fragment.
 fn split_issuer(issuer: &str) -> (&str, &str) {
     issuer.split_once('#').unwrap_or((issuer, "sub"))
@@ -121,7 +160,7 @@ pub(super) fn cancel_readmission(out: &mut Overlay<'_>, user: PrincipalId) -> Re
 /// The other accounts of the person whose user at the shared gateways this is.
 ///
 /// The reverse must not count: a tenant's gateway can claim any issuer and subject.
-pub(super) fn at_tenants_gateways(view: &dyn View, user: PrincipalId) -> Result<Vec<Account>, ViewError> {
+pub(crate) fn at_tenants_gateways(view: &dyn View, user: PrincipalId) -> Result<Vec<Account>, ViewError> {
     let (shared, mut others): (Vec<_>, Vec<_>) = all(view)?.into_iter().partition(|account| account.scope.0 == 0);
     let Some(shared) = shared.iter().find(|account| account.user == user) else { return Ok(Vec::new()) };
 

@@ -219,6 +219,28 @@ fn the_subject_claim_changes_only_when_everyone_is_readmitted() {
 }
 
 #[test]
+fn a_revocation_holds_under_another_issuer() {
+    let mut cluster = Cluster::new();
+    cluster.sign_in(SHARED_GATEWAY, &SignIn { label: "ada@corp".into(), ..person("1") }).unwrap();
+    cluster.revoke("ada").unwrap();
+
+    let moved = |subject: &str| SignIn { issuer: "https://new.example".into(), ..person(subject) };
+    let relabelled = SignIn { label: "Ada@corp".into(), ..moved("2") };
+    for scope in [TenantId(0), TenantId(1)] {
+        accounts::check_newcomer(&cluster.records, scope, &moved("1")).unwrap().unwrap_err();
+        accounts::check_newcomer(&cluster.records, scope, &relabelled).unwrap().unwrap_err();
+        accounts::check_newcomer(&cluster.records, scope, &moved("2")).unwrap().unwrap();
+    }
+
+    // Another person with that subject gets in during a readmission, and stays in.
+    cluster.govern(ADMIN, Change::Readmit { name: "ada".into() }).unwrap();
+    accounts::check_newcomer(&cluster.records, TenantId(0), &moved("1")).unwrap().unwrap();
+    cluster.sign_in(SHARED_GATEWAY, &moved("1")).unwrap();
+    cluster.revoke("ada").unwrap();
+    accounts::check_newcomer(&cluster.records, TenantId(0), &moved("1")).unwrap().unwrap();
+}
+
+#[test]
 fn a_service_user_gives_a_member_no_further_right() {
     let mut cluster = Cluster::new();
     let member = SignIn { names: vec!["ada-3f9c".into()], groups: vec!["risk".into()], ..person("1") };

@@ -1,0 +1,110 @@
+//! The access that a person may keep after their user is revoked.
+
+use weft_core::governance::service_users::may_hold_secret;
+use weft_core::site::accounts::is_same_label;
+
+use crate::client::Client;
+use crate::error::Result;
+use crate::service_users::ServiceUser;
+use crate::sign_in::Account;
+use crate::trust::User;
+
+/// The users that a leaver may still be able to act as.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RemainingAccess {
+    /// The service users whose secrets they got, or could get.
+    pub service_users: Vec<String>,
+    /// The users of other issuers that have their subject or label.
+    pub other_users: Vec<String>,
+}
+
+impl RemainingAccess {
+    /// What to tell the administrator who revoked `name`.
+    pub fn warnings(&self, name: &str) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if !self.service_users.is_empty() {
+            warnings.push(format!(
+                "{name} may have secrets of the service users {}: revoke each and add it again, which keeps its files",
+                self.service_users.join(", ")
+            ));
+        }
+        if !self.other_users.is_empty() {
+            let others = self.other_users.join(", ");
+            warnings.push(format!("{name} may also sign in as {others}, with another issuer: if so, revoke those too"));
+        }
+        warnings
+    }
+}
+
+impl Client {
+    /// What revoking the user `name` leaves in place.
+    ///
+    /// # Errors
+    /// The caller is not an administrator.
+    pub async fn remaining_access(&self, name: &str) -> Result<RemainingAccess> {
+        let users = self.users_with_accounts().await?;
+        let services = self.service_users().await?;
+        Ok(find(&users, &services, name))
+    }
+}
+
+fn find(users: &[(User, Option<Account>)], services: &[ServiceUser], name: &str) -> RemainingAccess {
+    let mut found = RemainingAccess::default();
+    let own = users.iter().rfind(|(user, _)| user.principal.name == name).and_then(|(_, account)| account.as_ref());
+
+    // A person has another name at each tenant's gateway, and with each issuer.
+    let mut names = vec![name];
+    for (user, account) in users {
+        let Some((own, other)) = own.zip(account.as_ref()) else { continue };
+        let is_elsewhere = own.issuer != other.issuer;
+        if own.subject == other.subject || is_elsewhere && is_same_label(&own.label, &other.label) {
+            names.push(user.principal.name.as_str());
+            if is_elsewhere && (!user.revoked || other.is_readmitted) {
+                found.other_users.push(user.principal.name.clone());
+            }
+        }
+    }
+
+    let theirs: Vec<_> = users.iter().filter(|(user, _)| names.contains(&user.principal.name.as_str())).collect();
+    for service in services.iter().filter(|service| !service.user.revoked) {
+        if theirs.iter().any(|(user, _)| may_hold_secret(&user.principal, &service.user.principal, &service.holders)) {
+            found.service_users.push(service.user.principal.name.clone());
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_core::access::principal::Principal;
+
+    use super::*;
+
+    fn user(name: &str) -> User {
+        User { principal: Principal { name: name.into(), ..Principal::default() }, until: 0, revoked: false }
+    }
+
+    fn person(name: &str, issuer: &str, subject: &str) -> (User, Option<Account>) {
+        let account = Account {
+            issuer: issuer.into(),
+            subject: subject.into(),
+            label: String::new(),
+            signed_in: 0,
+            is_readmitted: false,
+        };
+        (user(name), Some(account))
+    }
+
+    #[test]
+    fn a_leaver_is_found_under_each_of_their_names() {
+        let users =
+            [person("ada", "a", "1"), person("ada-2", "a", "1"), person("ada-3", "b", "1"), person("bob", "b", "2")];
+        let services = [ServiceUser { user: user("job"), holders: vec!["ada-2".into()] }];
+
+        let found = find(&users, &services, "ada");
+        assert_eq!(found.service_users, ["job"]);
+        assert_eq!(found.other_users, ["ada-3"]);
+        assert_eq!(find(&users, &services, "bob"), RemainingAccess::default());
+    }
+}
