@@ -7,6 +7,7 @@ use bytes::Bytes;
 use serde_json::Value;
 use tokio::time::Instant;
 use weft_core::access::guard::UnreadProduct;
+use weft_core::access::principal::{ADMIN, Principal};
 use weft_core::entry::Cred;
 use weft_core::governance::hints::Birth;
 use weft_core::governance::{GovernAnswer, governs};
@@ -47,7 +48,12 @@ const KEYS: &[&str] = &[
 
 impl Request<'_> {
     pub(super) async fn products(&self, group: &Group, cred: &Cred, cursor: Bytes) -> Result<GovernAnswer, Refusal> {
-        let (page, next) = group.read(|view| self.judging(view, cred, |judge| judge.products(&cursor))).await??;
+        // A cluster without users has no roles, and lets every client erase.
+        let admin = Principal { roles: vec![ADMIN.into()], ..Principal::default() };
+        let user = if self.enforcer.key_store.is_some() { self.user } else { &admin };
+        let request = Request { user, ..self.for_volume(self.volume) };
+
+        let (page, next) = group.read(|view| request.judging(view, cred, |judge| judge.products(&cursor))).await??;
         let deadline = Instant::now() + ROUND;
 
         let mut list = Vec::new();

@@ -64,24 +64,6 @@ pub(crate) fn register<'a>(
 
 /// The paths of a directory's consumers that may lack one of `policies`, and an error for each that cannot be found.
 pub(crate) async fn lacking(fs: &Fs, path: &str, policies: &[String]) -> Result<Vec<Result<String>>> {
-    let mut found = Vec::new();
-    for consumer in list(fs, path).await? {
-        match consumer {
-            Ok(consumer) if policies.iter().all(|policy| consumer.policies.contains(policy)) => {}
-            Ok(consumer) => found.push(consumer.confirm(fs).await),
-            Err(error) => found.push(Err(error)),
-        }
-    }
-    Ok(found)
-}
-
-/// The paths that a directory's consumers had when they registered.
-pub(crate) async fn registered_paths(fs: &Fs, path: &str) -> Result<Vec<String>> {
-    let all = list(fs, path).await?;
-    all.into_iter().map(|each| each.map(|consumer| consumer.path)).collect()
-}
-
-async fn list(fs: &Fs, path: &str) -> Result<Vec<Result<Consumer>>> {
     let dir = fs.locate(path).await?;
     let input = Birth::from(&dir.found).to_string();
     let all = dir.volume.dependents(fs.cred(), dir.found.ino).await.at(path)?;
@@ -96,8 +78,8 @@ async fn list(fs: &Fs, path: &str) -> Result<Vec<Result<Consumer>>> {
             found.push(Err(Error::Corrupt(format!("the record of a result of {path} is damaged"))));
             continue;
         };
-        if consumer.input == input {
-            found.push(Ok(consumer));
+        if consumer.input == input && !policies.iter().all(|policy| consumer.policies.contains(policy)) {
+            found.push(consumer.confirm(fs).await);
         }
     }
     Ok(found)

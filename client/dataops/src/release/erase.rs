@@ -70,7 +70,7 @@ pub enum HolderKind {
     Clone,
     /// A mirror of a volume that has it.
     Mirror,
-    /// Another version of the path, or a release made from the version or its run, with one of the same files.
+    /// Another version, of this path or another, with one of the same files.
     Version,
     /// What the version was made from.
     Input,

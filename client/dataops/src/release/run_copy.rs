@@ -80,7 +80,9 @@ impl Ledger {
             }
         }
 
-        Box::pin(self.list_siblings(&named.own, files, plan)).await;
+        if !named.own.is_empty() {
+            Box::pin(self.list_siblings(trace, plan)).await;
+        }
 
         search.skip = None;
         for owner in &named.inputs {

@@ -191,10 +191,13 @@ fn an_erasure_removes_checkpoints_and_lists_a_promoted_copy() {
         model(1)
     ));
     shell.run(&format!("weft model publish weft:{} /v/twin", model(1)));
+    shell.run("weft model publish f /unrecorded; weft model publish requirements.txt /v/unrelated");
 
     let plan = shell.json("weft model erase /v/m@1 --reason asked --json");
     assert!(plan["holders"].to_string().contains("/v/prod@1"), "{plan}");
     assert!(plan["holders"].to_string().contains("/v/twin@1"), "{plan}");
+    assert!(plan["holders"].to_string().contains("/unrecorded@1"), "{plan}");
+    assert!(!plan.to_string().contains("unrelated"), "{plan}");
     assert_eq!(plan["complete"], true);
 
     let names = |dir: &str| shell.run(&format!("weft ls {dir} | xargs"));

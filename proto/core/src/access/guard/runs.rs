@@ -29,6 +29,11 @@ const MODELS_PER_PAGE: usize = 256;
 const BOILERPLATE: [&str; 6] =
     ["requirements.txt", "constraints.txt", "conda.yaml", "python_env.yaml", "LICENSE", ".gitattributes"];
 
+/// Whether a file with this name does not depend on a model's data.
+pub fn is_boilerplate(name: &str) -> bool {
+    BOILERPLATE.contains(&name)
+}
+
 /// Where to look for a version's files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -167,7 +172,7 @@ fn compare(
     let sizes: BTreeSet<u64> = wanted.iter().map(|(size, _)| *size).collect();
 
     // An inode is spared only if all its names are.
-    let is_spared = |file: &File| !search.is_source && BOILERPLATE.contains(&file.name.to_string().as_str());
+    let is_spared = |file: &File| !search.is_source && is_boilerplate(&file.name.to_string());
     let mut candidates: BTreeMap<Birth, File> = BTreeMap::new();
     for state in &all {
         for file in list(state, top, search)?.files {
