@@ -3,7 +3,7 @@
 //! The record comes without a restriction if the standby purged the volume, or erased below feature level 12. It has
 //! no identity, so a governor must confirm the version by erasing it here.
 
-use weft_core::access::guard::{VersionPath, find_version};
+use weft_core::access::guard::{VersionPath, VersionSearch, find_namesakes};
 use weft_core::governance::erasures::Erasure;
 use weft_core::ids::{Ino, SpaceId};
 use weft_core::image::withdrawals::Withdrawal;
@@ -62,33 +62,44 @@ impl Images {
             at.below.clone_from(&erasure.path);
 
             for volume in &volumes {
-                let search = match group.read(|view| find_version(view, &volumes, volume.id, &at)).await? {
-                    Err(Refusal::NoEntry) => continue,
-                    search => search?,
-                };
-                let mut found = search.found;
-                if search.is_mirrored || found.trace.tree.is_none() {
-                    continue;
-                }
-
-                // Both sites may have given the number out. A manifest that is lost must not block an erased version.
-                if let Some(manifest) = search.manifest {
-                    match Box::pin(read_digest(self.copier.clone(), manifest)).await {
-                        Err(_) if found.trace.is_erased => {}
-                        digest => found.digest = digest?,
+                let namesakes = group.read(|view| find_namesakes(view, &volumes, volume.id, &at)).await??;
+                let mut is_erased = false;
+                let mut served = None;
+                for mut search in namesakes {
+                    if !self.may_be_erased_by(&mut search, &erasure).await? {
+                        continue;
+                    }
+                    if search.found.trace.is_erased {
+                        is_erased = true;
+                    } else {
+                        served = Some(still_served(&erasure, search.original.as_deref().unwrap_or(&volume.name)));
                     }
                 }
-                if !found.digest.is_empty() && !erasure.digest.is_empty() && found.digest != erasure.digest {
-                    continue;
-                }
 
-                if found.trace.is_erased {
-                    return Ok(());
+                // The record may mean any of a volume's namesakes, so an erased one does not excuse the others.
+                if is_erased {
+                    return served.map_or(Ok(()), Err);
                 }
-                refusal = still_served(&erasure, search.original.as_deref().unwrap_or(&volume.name));
+                refusal = served.unwrap_or(refusal);
             }
         }
         Err(refusal)
+    }
+
+    /// Both sites may have given the number out, so this reads and compares the version's digest.
+    async fn may_be_erased_by(&self, search: &mut VersionSearch, erasure: &Erasure) -> Result<bool, Refusal> {
+        if search.is_mirrored || search.found.trace.tree.is_none() {
+            return Ok(false);
+        }
+
+        // A manifest that is lost must not block an erased version.
+        if let Some(manifest) = search.manifest.take() {
+            match Box::pin(read_digest(self.copier.clone(), manifest)).await {
+                Err(_) if search.found.trace.is_erased => {}
+                digest => search.found.digest = digest?,
+            }
+        }
+        Ok(erasure.may_have_digest(&search.found.digest))
     }
 }
 
@@ -102,7 +113,8 @@ fn still_served(erasure: &Erasure, volume: &str) -> Refusal {
     let Erasure { path, version, user, .. } = erasure;
     let why = format!(
         "the source still serves {path}@{version} of its volume {volume}, which {user} has erased here: erase it there \
-         too. If that is another version, set up a new standby instead"
+         too, by its path in a snapshot if a newer release has its number. If that is another version, \
+         set up a new standby instead"
     );
     Refusal::Invalid { why }
 }

@@ -260,12 +260,17 @@ impl Standby {
         }
 
         // Without a baseline, the source may be in another branch of the history.
-        if self.applied.is_none() && import.current.is_some() {
+        let may_have_diverged = self.applied.is_none() && import.current.is_some();
+        if may_have_diverged {
             Box::pin(withdrawals::hand_over(&mirrors.images, system, source)).await?;
         }
 
         let export = Export::open(source, mirrors.rng.roll(), flush).await?;
         let work = async {
+            if may_have_diverged {
+                Box::pin(withdrawals::check_kept(system, source, &export)).await?;
+            }
+
             let now = Baseline::take(mirrors, system, source, &export).await?;
             let round = self.begin_round(system, now.survey.cluster.site).await?;
             let before = self.applied.as_ref().map(|(before, _)| before);

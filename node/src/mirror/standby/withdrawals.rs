@@ -1,11 +1,13 @@
 //! Hands this cluster's [withdrawals](weft_core::image::withdrawals) to its source, before a round can discard them.
 
+use std::collections::BTreeMap;
+
 use weft_core::ids::{GroupId, SpaceId};
 use weft_core::image::withdrawals::Withdrawal;
-use weft_core::image::{Description, END, ImageAsk, ImageReply, Part, START};
+use weft_core::image::{Description, END, ImageAsk, ImageReply, Part, START, unreplicated};
 use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
-use weft_proto::image::ImageCalls;
+use weft_proto::image::{Export, ImageCalls};
 
 use super::Source;
 use crate::image::Images;
@@ -34,6 +36,33 @@ pub(super) async fn hand_over(images: &Images, system: &Group, source: &Source) 
     Ok(())
 }
 
+/// Refuses an image that would undo an erasure, as when a site is below feature level 12.
+pub(super) async fn check_kept(system: &Group, source: &Source, export: &Export<'_, Source>) -> Result<(), Refusal> {
+    if system.read(unreplicated::erasures).await?.is_empty() {
+        return Ok(());
+    }
+
+    let mut theirs = BTreeMap::new();
+    let mut left = unreplicated::table();
+    while left.start < left.end {
+        let page = export.read(GroupId::SYSTEM, &Part::Cluster, &left.start, &left.end).await?;
+        theirs.extend(page.records);
+        left.start = page.end;
+    }
+
+    let missing = system.read(|view| unreplicated::missing(view, &theirs)).await?;
+    let Some(first) = missing.first() else { return Ok(()) };
+    let why = format!(
+        "following site {} would undo the erasure of {}@{} ({} in all): erase it there too. If that site no longer has \
+         the version or never had it, run `weft cluster upgrade` at both sites, or set up a new standby",
+        source.name,
+        first.path,
+        first.version,
+        missing.len()
+    );
+    Err(Refusal::Invalid { why })
+}
+
 async fn send(source: &Source, space: SpaceId, list: Vec<Withdrawal>) -> Result<(), Refusal> {
     let ImageReply::Found { cluster: Some(theirs), .. } = source.ask(GroupId::SYSTEM, &ImageAsk::Probe).await? else {
         return Err(unexpected());
@@ -43,7 +72,7 @@ async fn send(source: &Source, space: SpaceId, list: Vec<Withdrawal>) -> Result<
     if theirs.level >= FeatureLevel::REFERENCES {
         return source.ask(group, &ImageAsk::Withdraw { space, list }).await.map(drop);
     }
-    // A standby is upgraded before its source, and has that one's own records then.
+    // A standby is upgraded before its source, and has that one's own records then. `check_kept` finds any others.
     if part == Part::Cluster {
         return Ok(());
     }

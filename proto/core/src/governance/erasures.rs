@@ -32,6 +32,13 @@ pub struct Erasure {
     pub time: i64,
 }
 
+impl Erasure {
+    /// An empty digest is unknown, and matches any.
+    pub fn may_have_digest(&self, digest: &str) -> bool {
+        self.digest.is_empty() || digest.is_empty() || self.digest == digest
+    }
+}
+
 /// The erasures of a path's version that the caller sees, oldest first. The path may have been deleted and made again.
 ///
 /// # Errors

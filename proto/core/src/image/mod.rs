@@ -19,6 +19,7 @@ mod message;
 pub mod patch;
 mod portable;
 pub mod replicas;
+pub mod unreplicated;
 pub mod withdrawals;
 
 use std::collections::BTreeMap;

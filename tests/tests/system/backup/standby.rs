@@ -86,10 +86,14 @@ fn audits_and_erasures_account_for_a_standby() {
     );
     wait_for("the purge", || here.json("weft volume list --json").as_array().map(Vec::len) == Some(2));
     there.run("weft cat /v/d/1/f; weft site failover home --fence");
+    there.run(
+        "weft snapshot create purged@s; weft dataset retire /purged/d@1; weft dataset delete /purged/d
+        echo 2 >newer; weft dataset publish newer /purged/d",
+    );
 
     trust_by(&away, &home, "home", &["--standby"]);
     here.fails("weft site standby --from standby --accept-loss --wait", "/d@1 of its volume purged");
-    there.run("weft dataset erase /purged/d@1 --reason request");
+    there.run("weft dataset erase /purged/.snapshot/s/d@1 --reason request");
     here.run("weft site standby --from standby --wait");
     for shell in [&here, &there] {
         shell.fails("weft cat /v/d/1/f", "erased");

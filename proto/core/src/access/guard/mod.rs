@@ -71,7 +71,7 @@ pub use reads::ReadFacts;
 pub(crate) use requests::check_write_back;
 pub use requests::target_of;
 pub use runs::{CopySearch, FoundCopies, ModelDocuments, RunCopies, find_copies, is_boilerplate, model_documents};
-pub use versions::{FoundVersion, Tombstone, VersionPath, VersionSearch, find_version};
+pub use versions::{FoundVersion, Tombstone, VersionPath, VersionSearch, find_namesakes, find_version};
 pub use write_rights::WriteRights;
 
 /// The sender of a request.

@@ -161,10 +161,41 @@ pub fn find_version(
     volume: VolumeId,
     at: &VersionPath,
 ) -> Result<Result<VersionSearch, Refusal>, ViewError> {
-    split(search(view, volumes, volume, at))
+    split(search(view, volumes, volume, at, &[]))
 }
 
-fn search(view: &dyn View, volumes: &[Volume], volume: VolumeId, at: &VersionPath) -> Result<VersionSearch, Fail> {
+/// The result of [`find_version`], and then the other versions with that path and number of which a copy is left.
+///
+/// # Errors
+/// As [`find_version`], but the list is empty in place of ENOENT.
+pub fn find_namesakes(
+    view: &dyn View,
+    volumes: &[Volume],
+    volume: VolumeId,
+    at: &VersionPath,
+) -> Result<Result<Vec<VersionSearch>, Refusal>, ViewError> {
+    let mut all = Vec::new();
+    let mut skipped: Vec<Birth> = Vec::new();
+    loop {
+        match split(search(view, volumes, volume, at, &skipped))? {
+            Ok(next) => {
+                skipped.push(next.record);
+                all.push(next);
+            }
+            Err(Refusal::NoEntry) => return Ok(Ok(all)),
+            Err(refusal) => return Ok(Err(refusal)),
+        }
+    }
+}
+
+/// `skipped` has the history records of earlier results.
+fn search(
+    view: &dyn View,
+    volumes: &[Volume],
+    volume: VolumeId,
+    at: &VersionPath,
+    skipped: &[Birth],
+) -> Result<VersionSearch, Fail> {
     let space = records::head(view, volume)?.space;
     let slot = volumes.iter().find(|each| each.id == volume).ok_or(Refusal::Busy { retry_after_ms: 100 })?.slot;
     let version = at.version;
@@ -174,7 +205,7 @@ fn search(view: &dyn View, volumes: &[Volume], volume: VolumeId, at: &VersionPat
     let all = states(view, volume)?;
     let tombstones = Tombstone::all(view, space, &path, version)?;
     let mut known: Vec<Publication> = publication(&layers, volume, at.dir, &at.below, version)?.into_iter().collect();
-    let named = known.first().copied();
+    let named = known.first().copied().filter(|_| skipped.is_empty());
     if at.epoch.is_none() {
         let own = tombstones.iter().filter(|each| each.volume == volume || each.slot == slot);
         known.extend(own.map(|each| Publication { ledger: each.found.ledger, record: each.record }));
@@ -182,6 +213,14 @@ fn search(view: &dyn View, volumes: &[Volume], volume: VolumeId, at: &VersionPat
             add_publication(state, &path, version, &mut known)?;
         }
     }
+    if !skipped.is_empty() {
+        for each in std::mem::take(&mut known) {
+            if !skipped.contains(&each.record) && find_copy(&all, space, each, version)?.is_some() {
+                known.push(each);
+            }
+        }
+    }
+
     let newest = known.iter().copied().max_by_key(|each| each.record.time);
     let wanted = named.or(newest).ok_or(Refusal::NoEntry)?;
     let record = wanted.record;
