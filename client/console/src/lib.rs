@@ -35,6 +35,7 @@ use weft_client::fs::Fs;
 use weft_client::{ConnectOptions, Identities, Resources};
 use weft_dataops::RevisionCache;
 use weft_dataops::tracking::{Roots, Tracking};
+use weft_listener::Network;
 use weft_oidc::{Endpoints, Provider, Url, login};
 
 use crate::cookies::Cookies;
@@ -89,6 +90,8 @@ pub struct Platform {
     pub provider: Option<Arc<Provider>>,
     /// How long a connection may be idle between requests. `None` is the listener's default.
     pub idle_timeout: Option<Duration>,
+    /// The reverse proxies that may name a request's client.
+    pub trusted_proxies: &'static [Network],
 }
 
 /// What all requests share.

@@ -27,6 +27,7 @@ struct Server {
 pub(crate) async fn run(listener: TcpListener, app: &crate::App, router: Router, stop: impl Future<Output = ()>) {
     let mut limits = Limits::default();
     limits.idle = app.platform.idle_timeout.unwrap_or(limits.idle);
+    limits.trusted_proxies = app.platform.trusted_proxies;
     limits.drain = Duration::from_secs(5);
 
     let listener = Listener::new("console", listener, app.options.tls.clone(), limits);

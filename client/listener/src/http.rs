@@ -22,8 +22,9 @@ use prometheus_client::registry::Registry;
 use tokio::time::timeout;
 use weft_client::fs::Fs;
 
-use crate::listener::Accepted;
+use crate::listener::{Accepted, Limits};
 use crate::metrics;
+use crate::proxies::{self, DirectPeer};
 use crate::socket::{abort, close, reset_unless_closed};
 
 /// The read buffer, which also bounds a request's headers.
@@ -55,7 +56,7 @@ pub trait Status: Send + Sync {
 /// A protocol over HTTP.
 #[async_trait]
 pub trait Service: Status {
-    /// Answers any request but those of [`Status`].
+    /// Answers any request but those of [`Status`]. Behind a trusted proxy, `peer` is its client.
     async fn answer(&self, request: Request<Incoming>, peer: SocketAddr) -> Response<Body>;
 
     /// Whether the names of headers are sent as in `Content-Type`.
@@ -89,26 +90,29 @@ impl Service for OnlyStatus {
     }
 }
 
-pub(crate) fn serve(accepted: Accepted, service: Arc<dyn Service>, idle: Duration) -> BoxFuture<'static, ()> {
+pub(crate) fn serve(accepted: Accepted, service: Arc<dyn Service>, limits: Limits) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let peer = accepted.peer;
-        if let Err(error) = serve_requests(accepted, service, idle).await {
+        if let Err(error) = serve_requests(accepted, service, limits).await {
             tracing::debug!(%peer, %error, "connection failed");
         }
     })
 }
 
-async fn serve_requests(accepted: Accepted, service: Arc<dyn Service>, idle: Duration) -> io::Result<()> {
+async fn serve_requests(accepted: Accepted, service: Arc<dyn Service>, limits: Limits) -> io::Result<()> {
     let Accepted { mut socket, peer, mut stop } = accepted;
     reset_unless_closed(socket.tcp())?;
 
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(idle).title_case_headers(service.title_case_headers());
+    builder.timer(TokioTimer::new()).header_read_timeout(limits.idle).title_case_headers(service.title_case_headers());
     builder.max_buf_size(MAX_BUFFER_BYTES).max_headers(MAX_HEADERS);
 
-    let answer = service_fn(move |request| {
+    let answer = service_fn(move |mut request: Request<Incoming>| {
+        let client = proxies::client(limits.trusted_proxies, peer, request.headers());
+        request.extensions_mut().insert(DirectPeer { address: peer });
+
         let service = service.clone();
-        async move { Ok::<_, Infallible>(route(&*service, request, peer).await) }
+        async move { Ok::<_, Infallible>(route(&*service, request, client).await) }
     });
     let mut connection = builder.serve_connection(TokioIo::new(socket), answer);
 
@@ -196,7 +200,7 @@ mod tests {
     use tokio_rustls::TlsConnector;
 
     use super::*;
-    use crate::{Limits, Listener, Stream};
+    use crate::{Listener, Stream};
 
     /// Sends `#`, and fails when it is notified.
     struct Breaking(Arc<Notify>);

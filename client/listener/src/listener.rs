@@ -15,6 +15,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::http::{self, OnlyStatus, Service, Status};
 use crate::metrics::Metrics;
+use crate::proxies::Network;
 use crate::socket::Socket;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -35,11 +36,18 @@ pub struct Limits {
     pub idle: Duration,
     /// How long requests in flight may delay a stop. Default: 30 s.
     pub drain: Duration,
+    /// The peers that may name an HTTP request's client in `X-Forwarded-For`. Default: none.
+    pub trusted_proxies: &'static [Network],
 }
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits { connections: 1024, idle: Duration::from_secs(75), drain: Duration::from_secs(30) }
+        Limits {
+            connections: 1024,
+            idle: Duration::from_secs(75),
+            drain: Duration::from_secs(30),
+            trusted_proxies: &[],
+        }
     }
 }
 
@@ -96,8 +104,8 @@ impl Listener {
 
     /// Serves HTTP/1 until `stop` completes, closes the port, and drains.
     pub async fn serve_http(self, service: Arc<dyn Service>, stop: impl Future<Output = ()>) {
-        let idle = self.limits.idle;
-        let drain = self.accept(Arc::new(move |accepted| http::serve(accepted, service.clone(), idle)), stop).await;
+        let limits = self.limits;
+        let drain = self.accept(Arc::new(move |accepted| http::serve(accepted, service.clone(), limits)), stop).await;
 
         drop(self);
         drain.finish().await;
@@ -193,7 +201,8 @@ fn sniff(accepted: Accepted, handler: Handler<Connection>, status: Arc<dyn Servi
         let is_http = matches!(timeout(SNIFF_TIMEOUT, socket.fill_buf()).await, Ok(Ok([b'G', ..])));
 
         if is_http {
-            http::serve(Accepted { socket: Box::new(socket), peer, stop }, status, HANDSHAKE_TIMEOUT).await;
+            let limits = Limits { idle: HANDSHAKE_TIMEOUT, ..Limits::default() };
+            http::serve(Accepted { socket: Box::new(socket), peer, stop }, status, limits).await;
         } else {
             handler(Connection { stream: Box::new(socket), peer, stop }).await;
         }

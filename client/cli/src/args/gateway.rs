@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
 use weft_dataops::tracking::Roots;
+use weft_listener::Network;
 use weft_oidc::Url;
 
 use super::DEFAULT_STREAMS;
@@ -117,6 +118,16 @@ pub(crate) struct TlsArgs {
     /// Accept keys without TLS on an address other than loopback, such as behind a proxy that does TLS
     #[arg(long, conflicts_with = "tls_cert")]
     pub(crate) allow_plaintext: bool,
+    /// Take a client's address from X-Forwarded-For if its request comes from this IP address or CIDR range
+    #[arg(long, value_name = "NETWORK", value_delimiter = ',')]
+    trusted_proxy: Vec<Network>,
+}
+
+impl TlsArgs {
+    /// A listener's limits are `Copy`, so the list lasts as long as the process.
+    pub(crate) fn trusted_proxies(&self) -> &'static [Network] {
+        self.trusted_proxy.clone().leak()
+    }
 }
 
 #[derive(Debug, Args)]

@@ -90,6 +90,7 @@ impl Gateway {
         platform.url.clone_from(&args.ui_url);
         platform.provider = provider;
         platform.idle_timeout = args.idle_timeout;
+        platform.trusted_proxies = args.tls.trusted_proxies();
 
         let mut options = weft_api::Options::new(weft_api::client_options(connect.clone()));
         options.roots = platform.roots.clone();
@@ -156,6 +157,7 @@ impl Api {
 fn limits(args: &GatewayArgs) -> Limits {
     let mut limits = Limits::default();
     limits.idle = args.idle_timeout.unwrap_or(limits.idle);
+    limits.trusted_proxies = args.tls.trusted_proxies();
     limits
 }
 

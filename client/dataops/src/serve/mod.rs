@@ -30,7 +30,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weft_client::ConnectOptions;
-use weft_listener::{Limits, Listener};
+use weft_listener::{Limits, Listener, Network};
 
 use self::keys::Keys;
 use self::log::Log;
@@ -85,6 +85,8 @@ pub struct ServeSettings {
     pub require_key: Option<ConnectOptions>,
     /// Serves such a version without TLS although the port is not on loopback.
     pub allow_plaintext: bool,
+    /// The reverse proxies that may name a request's client.
+    pub trusted_proxies: &'static [Network],
     /// Lets the servers of such a version listen on loopback ports, where local users need no key.
     pub allow_local_users: bool,
     /// A version that gets a copy of each request. Its answers are discarded.
@@ -102,6 +104,7 @@ impl Default for ServeSettings {
             tls: None,
             require_key: None,
             allow_plaintext: false,
+            trusted_proxies: &[],
             allow_local_users: false,
             shadow: None,
             log: None,
@@ -198,6 +201,7 @@ pub async fn serve_with(
     let proxy = Arc::new(proxy);
 
     let mut limits = Limits::default();
+    limits.trusted_proxies = settings.trusted_proxies;
     limits.drain = DRAIN_TIMEOUT.max(settings.request_timeout);
     let (accepting, stopped) = oneshot::channel::<()>();
     let listener = Listener::new("model", listener, settings.tls, limits);

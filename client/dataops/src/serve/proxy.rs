@@ -18,7 +18,7 @@ use hyper_util::rt::TokioExecutor;
 use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
 use tokio::time::timeout;
-use weft_listener::{Body, BoxError, Service, Status, metrics_page, text};
+use weft_listener::{Body, BoxError, DirectPeer, Service, Status, metrics_page, text};
 
 use super::body::{Answer, Budget, Payload, Share};
 use super::headers::{add_forwarding, remove_hop_by_hop};
@@ -156,6 +156,8 @@ impl Proxy {
     }
 
     fn rewrite(&self, head: &mut Parts, payload: &Payload, peer: SocketAddr, user: Option<&str>) {
+        // A trusted proxy has already named its client in the headers.
+        let peer = head.extensions.get::<DirectPeer>().map_or(peer, |direct| direct.address);
         let headers = &mut head.headers;
         remove_hop_by_hop(headers);
         add_forwarding(headers, peer.ip(), self.is_tls);

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use weft_tests::{Cluster, PATIENCE};
+use weft_tests::{Cluster, PATIENCE, wait_for};
 
 use super::server::{Server, bearer};
 
@@ -60,4 +60,18 @@ fn the_api_uses_its_public_urls_and_answers_beside_slow_uploads() {
     idle.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     let ended = idle.read_to_end(&mut Vec::new());
     assert!(!ended.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock), "the idle connection stays");
+}
+
+#[test]
+fn the_trail_names_the_client_of_a_trusted_proxy() {
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell();
+    shell.run("echo 1 >f; weft mkdir -p /models/t; weft model publish f /models/t/m");
+    let key = bearer(&shell.json("weft key create --json"));
+    let mut gateway = Server::start(&shell, "weft gateway --api", "--trusted-proxy 127.0.0.1");
+    gateway.read_until("serving");
+
+    let headers = format!("{key}x-forwarded-for: 192.0.2.9, 192.0.2.7\r\n");
+    assert_eq!(gateway.request("GET", "/hub/t/m/resolve/main/f", &headers, "").status, 200);
+    wait_for("the read", || shell.run("weft audit --path /models/t/m --json").contains("192.0.2.7"));
 }

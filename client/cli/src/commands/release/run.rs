@@ -47,6 +47,7 @@ pub(crate) async fn serve(to: &ConnectArgs, args: ServeArgs, json: bool) -> Resu
     settings.shadow = args.shadow;
     settings.tls = gateway::certificate(&tls)?.map(|certificate| certificate.server_config());
     settings.allow_plaintext = tls.allow_plaintext;
+    settings.trusted_proxies = tls.trusted_proxies();
     settings.allow_local_users = args.allow_local_users;
     settings.require_key = args.require_key.then(|| connect::options(to));
 
