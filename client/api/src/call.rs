@@ -17,12 +17,13 @@ use weft_listener::{Body, BoxError};
 use crate::allowance;
 use crate::error::{Cause, Result};
 use crate::memory::{FREE_BYTES, Memory, Share};
+use crate::spool::Spool;
 
 pub(crate) const MAX_JSON_BYTES: usize = 4 << 20;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 static UPLOADS: Memory = Memory::new();
-/// JSON and commits cannot give memory back before their end, so uploads do not share it with them.
+/// For JSON and commits. A slow one gives its memory back by moving to a [`Spool`].
 static WHOLE_BODIES: Memory = Memory::new();
 
 pub(crate) struct Call {
@@ -84,13 +85,17 @@ impl Call {
         let expected = left.map_or(len, |left| left.min(len as u64) as usize);
         let mut memory = if may_be_short { UPLOADS.share(expected) } else { WHOLE_BODIES.share(expected) };
         let mut allowed = None;
+        let mut is_recalled = false;
 
         let mut bytes = BytesMut::new();
         while bytes.len() < len {
             let has_more = tokio::select! {
                 biased;
                 has_more = self.fill() => has_more?,
-                () = memory.recalled(), if may_be_short => false,
+                () = memory.recalled() => {
+                    is_recalled = true;
+                    false
+                }
             };
             if !has_more {
                 break;
@@ -103,7 +108,26 @@ impl Call {
             memory.grow_to(bytes.len() + arrived).await;
             bytes.extend_from_slice(&self.unread.split_to(arrived));
         }
-        Ok(Piece { bytes: bytes.freeze(), _memory: memory, _allowance: allowed })
+
+        let piece = Piece { bytes: bytes.freeze(), _memory: memory, _allowance: allowed };
+        if is_recalled && !may_be_short { Box::pin(self.spool_rest(piece, len)).await } else { Ok(piece) }
+    }
+
+    /// Holds no shared memory until the body has ended or has `len` bytes. The user's allowance bounds the file.
+    async fn spool_rest(&mut self, start: Piece, len: usize) -> Result<Piece> {
+        let Piece { bytes, _memory: memory, _allowance: allowed } = start;
+        let mut spool = Spool::create().await?;
+        spool.append(bytes).await?;
+        drop(memory);
+
+        while spool.len < len && self.fill().await? {
+            let arrived = self.unread.len().min(len - spool.len);
+            spool.append(self.unread.split_to(arrived)).await?;
+        }
+
+        let mut memory = WHOLE_BODIES.share(spool.len);
+        memory.grow_to(spool.len).await;
+        Ok(Piece { bytes: spool.into_bytes().await?, _memory: memory, _allowance: allowed })
     }
 
     pub(crate) async fn whole(&mut self, limit: usize) -> Result<Piece> {

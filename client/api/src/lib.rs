@@ -9,6 +9,7 @@ mod hub;
 mod memory;
 mod mlflow;
 mod server;
+mod spool;
 mod transfer;
 
 use std::sync::Arc;

@@ -75,3 +75,45 @@ fn the_trail_names_the_client_of_a_trusted_proxy() {
     assert_eq!(gateway.request("GET", "/hub/t/m/resolve/main/f", &headers, "").status, 200);
     wait_for("the read", || shell.run("weft audit --path /models/t/m --json").contains("192.0.2.7"));
 }
+
+#[test]
+fn slow_commits_delay_no_other_user() {
+    const COMMIT_BYTES: usize = 32 << 20;
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell();
+    let own = bearer(&shell.json("weft key create --json"));
+    let mut gateway = Server::start(&shell, "weft gateway --api", "");
+    gateway.read_until("serving");
+
+    let create = |key: &str, name: &str, padding: usize| {
+        let body = json!({ "organization": "t", "name": name }).to_string() + &" ".repeat(padding);
+        let response = gateway.request("POST", "/hub/api/repos/create", key, &body);
+        assert_eq!(response.status, 200, "{response:?}");
+    };
+
+    // The commits fill the memory, and each lacks only its last byte.
+    let mut start = br#"{"key": "file", "value": {"path": "f", "content": "kept"}"#.to_vec();
+    start.resize(COMMIT_BYTES - 1, b' ');
+    let mut slow = Vec::new();
+    for user in ["ada", "ben", "cleo"] {
+        shell.run(&format!("weft user add {user} --uids '*' --role admin --out {user}"));
+        let key = bearer(&shell.json(&format!("weft --credential {user} key create --json")));
+        create(&key, user, 0);
+
+        let headers = format!("host: localhost\r\ncontent-length: {COMMIT_BYTES}\r\n{key}");
+        let mut stream = TcpStream::connect(("127.0.0.1", gateway.port)).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        write!(stream, "POST /hub/api/models/t/{user}/commit/main HTTP/1.1\r\n{headers}\r\n").unwrap();
+        stream.write_all(&start).unwrap();
+        slow.push(stream);
+    }
+    create(&own, "other", 3 << 20);
+
+    for mut stream in slow {
+        stream.write_all(b"}").unwrap();
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+    }
+    assert_eq!(shell.run("weft cat /models/t/ada/1/f"), "kept");
+}
