@@ -10,7 +10,7 @@ use crate::call::{Call, MAX_JSON_BYTES, parse_json};
 use crate::error::{Cause, Error, Result};
 
 #[derive(Clone, Default)]
-pub(super) struct Fields(Map<String, Value>);
+pub(super) struct Fields(pub(super) Map<String, Value>);
 
 impl Fields {
     pub(super) async fn of(call: &mut Call) -> Result<Fields> {

@@ -3,6 +3,7 @@
 mod artifact_names;
 mod artifacts;
 mod fields;
+mod imports;
 mod python_client;
 mod registry;
 mod reply;
@@ -45,7 +46,12 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
 
         let fields = Fields::of(call).await?.with_user(&key_id, &caller.name);
         let searched = search_root(store, route, &fields).await?;
+        let fields = imports::translate_request(store, fields).await?;
+        let backdated = fields.integer("import_time")?.map(|time_ms| store.clone().with_import_time(time_ms));
+        let store = backdated.as_ref().unwrap_or(store);
+
         let answer = match route {
+            ["imports", action] => imports::answer(store, action, fields),
             ["experiments", action] => tracking::experiments(store, action, fields),
             ["runs", action] => tracking::runs(store, &caller, action, fields),
             ["metrics", "get-history"] => return tracking::history(store, fields).await,
@@ -67,7 +73,7 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
         if let Some(root) = searched {
             root.check_unmoved().await?;
         }
-        Ok(response)
+        imports::translate_reply(store, response).await
     })
 }
 

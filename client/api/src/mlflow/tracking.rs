@@ -9,7 +9,7 @@ use weft_dataops::tracking::{
 };
 
 use super::fields::Fields;
-use super::{reply, unsupported};
+use super::{imports, reply, unsupported};
 use crate::call::{ok, parse_json};
 use crate::error::{Cause, Result};
 
@@ -179,7 +179,7 @@ pub(super) fn logged_models<'a>(
                 return one(store.create_logged_model(fields.id("experiment_id")?, new).await?);
             }
             ("POST", ["search"]) => return search_logged_models(store, &fields).await,
-            (_, [id, rest @ ..]) => (id.parse()?, rest),
+            (_, [id, rest @ ..]) => (imports::stored_model(store, id).await?.parse()?, rest),
             (_, []) => return Err(unsupported(&["logged-models"])),
         };
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
 use futures::future::{BoxFuture, LocalBoxFuture};
 use serde::Serialize;
@@ -17,7 +18,8 @@ use super::{Release, Releases, Source, alias, inputs, manifest, tree, whereabout
 use crate::error::{At, Error, Result, optional, visible};
 use crate::governance::inputs::Origins;
 use crate::governance::policies;
-use crate::{env, mount, path, random};
+use crate::tracking::Tracking;
+use crate::{RevisionCache, env, mount, path, random};
 
 /// How a source becomes a version. See [`Releases::with_packaging`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -184,9 +186,11 @@ impl Releases {
             let pin_id = random::unique();
             let mut inputs = Vec::new();
             let mut provenance = Provenance::default();
+            // Erasures and policies find an imported run by its stored id.
+            let tracking = Tracking::new(self.fs.clone(), Arc::default(), Arc::new(RevisionCache::new(0)));
             for given in &options.inputs {
                 match inputs::is_uri(given) {
-                    true => add_new(&mut provenance.external_inputs, given.clone()),
+                    true => add_new(&mut provenance.external_inputs, tracking.stored_uri(given).await?),
                     false => add_new(&mut inputs, inputs::resolve(&self.fs, given, pin_id).await?),
                 }
             }

@@ -212,7 +212,7 @@ impl Tracking {
 
     /// The directory appears whole. The caller holds the lock.
     async fn store_experiment(&self, root: &Dir, experiment: Experiment) -> Result<()> {
-        let now = now_ms();
+        let now = self.creation_ms();
         let experiment = Experiment { format: FORMAT, created_ms: now, updated_ms: now, ..experiment };
 
         // An attempt that was killed may have left it.

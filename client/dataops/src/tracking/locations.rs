@@ -75,8 +75,9 @@ impl Tracking {
             if !self.fs.client().is_authenticated() {
                 return Ok(None);
             }
-            if let Some(("runs" | "models" | "mlflow-artifacts", rest)) = location.split_once(':') {
-                return self.add_artifact(origins, location, rest).await;
+            let uri = self.stored_uri(location).await?;
+            if let Some(("runs" | "models" | "mlflow-artifacts", rest)) = uri.split_once(':') {
+                return self.add_artifact(origins, &uri, rest).await;
             }
 
             for Candidate { path, is_guess } in possible_paths(location, &self.roots) {

@@ -104,7 +104,7 @@ impl Tracking {
 
         let claim = self.claim(parent.child(REQUESTS).await?, &new, Overlap::Separate).await?;
         let id = ModelId(RunId::new(experiment, claim.nonce));
-        let now = now_ms();
+        let now = self.creation_ms();
         let model = LoggedModel {
             format: FORMAT,
             name: if new.name.is_empty() { id.0.nickname() } else { new.name },

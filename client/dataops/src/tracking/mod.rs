@@ -9,6 +9,7 @@ mod datasets;
 mod deep_matches;
 mod experiment;
 pub mod filter;
+mod imports;
 pub(crate) mod inheritance;
 mod late_inputs;
 mod locations;
@@ -101,12 +102,14 @@ pub struct Tracking {
     cache: Arc<RevisionCache>,
     /// A hash of the user and the idempotency key.
     request_id: Option<String>,
+    /// When the object that is being imported was created.
+    import_ms: Option<i64>,
 }
 
 impl Tracking {
     /// Different users can share one cache.
     pub fn new(fs: Fs, roots: Arc<Roots>, cache: Arc<RevisionCache>) -> Tracking {
-        Tracking { fs, roots, cache, request_id: None }
+        Tracking { fs, roots, cache, request_id: None, import_ms: None }
     }
 
     /// The namespace.

@@ -10,7 +10,7 @@ use super::claim::Overlap;
 use super::inheritance::{WARNING_TAG, as_tag};
 use super::names::check_length;
 use super::registry::{MAX_TEXT_CHARS, check_texts};
-use super::{Dataset, LoggedModel, ModelId, Pairs, Run, RunId, Stage, Tracking, Version, now_ms};
+use super::{Dataset, LoggedModel, ModelId, Pairs, Run, RunId, Stage, Tracking, Version};
 use crate::dir::{Dir, encode};
 use crate::error::{Error, Result, optional, visible};
 use crate::governance::inputs::Origins;
@@ -232,7 +232,7 @@ impl Tracking {
         }
 
         let registration = Registration { source, run_id, run_link, model_id, labels: tags, ..Registration::default() };
-        Ok((options, Registration { time_ms: now_ms(), ..registration }))
+        Ok((options, Registration { time_ms: self.creation_ms(), ..registration }))
     }
 
     /// A manifest copies the parameters and metrics of a run or logged model, so their policies must hold for it too.

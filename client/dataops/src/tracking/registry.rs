@@ -91,6 +91,9 @@ struct Card {
     /// Of the request that created the model, if that had an idempotency key.
     #[serde(skip_serializing_if = "Option::is_none")]
     request_id: Option<String>,
+    /// When an imported model was created on its former server.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    created_ms: Option<i64>,
 }
 
 impl Stage {
@@ -226,13 +229,14 @@ impl Tracking {
             return Err(Error::Exists(format!("Registered Model (name={name}) already exists")));
         }
 
-        if description.is_empty() && tags.is_empty() && self.request_id.is_none() {
+        if description.is_empty() && tags.is_empty() && self.request_id.is_none() && self.import_ms.is_none() {
             return Ok(());
         }
         let describe = |card: &mut Card| {
             card.description = description.into();
             card.tags.extend(tags.clone());
             card.request_id.clone_from(&self.request_id);
+            card.created_ms = self.import_ms;
         };
         self.update_card(name, &describe).await
     }
@@ -247,6 +251,7 @@ impl Tracking {
             let card = self.card(&ledger).await?;
 
             let created_ms = ledger.created.secs * 1000 + i64::from(ledger.created.nanos / 1_000_000);
+            let created_ms = card.created_ms.unwrap_or(created_ms);
             let changes = versions.iter().map(|version| version.updated_ms);
             let updated_ms = changes.fold(created_ms.max(card.updated_ms), i64::max);
             let Card { description, tags, .. } = card;

@@ -30,7 +30,8 @@ pub(crate) async fn show(
     Query(params): Query<Params>,
 ) -> Result {
     let tracking = app.tracking(fs);
-    let run = Arc::new(tracking.run(id.parse()?).await?);
+    let stored = tracking.stored_id(id.parse()?).await?;
+    let run = Arc::new(tracking.run(stored).await?);
     let experiment = tracking.experiment(run.id.experiment()).await?;
     let parent = match run.parent() {
         Some(parent) => tracking.run(parent).await.ok(),
