@@ -1,15 +1,17 @@
-"""The example `import_mlflow.py` copies a stock server."""
+"""`weft-import-mlflow` copies a stock server."""
 
 import http.server
+import json
 import math
 import os
 import subprocess
 import sys
 import threading
 from pathlib import Path
+from subprocess import PIPE
 
 import mlflow
-from conftest import unique
+from conftest import read, unique
 from mlflow.entities import Dataset, DatasetInput, InputTag, LoggedModelOutput, Metric
 
 COMMAND = [sys.executable, Path(__file__).parents[1] / "examples/import_mlflow.py"]
@@ -89,10 +91,10 @@ def contents(client, name):
 
     registered = client.get_registered_model(name)
     return {
-        "experiment": experiment.tags,
+        "experiment": tags(experiment.tags),
         "runs": [of_run(run) for run in runs],
         "models": [of_model(model) for model in models],
-        "registered": (registered.description, registered.tags, registered.aliases),
+        "registered": (registered.description, tags(registered.tags), registered.aliases),
         "versions": {each.version: of_version(each) for each in client.search_model_versions(f"name = '{name}'")},
     }
 
@@ -112,6 +114,50 @@ def test_an_interrupted_import_is_completed_without_duplicates(stock, ours, tmp_
     subprocess.run([*COMMAND, stock.uri], check=True)
     assert subprocess.check_output([*COMMAND, stock.uri]) == b""
     assert contents(client, name) == expected
+    assert identities(ours.use(), name) == identities(stock.use(), name)
+
+
+def identities(client, name):
+    experiment = client.get_experiment_by_name(name)
+    [model] = client.search_logged_models([experiment.experiment_id])
+    return [
+        [run.info.run_id for run in client.search_runs([experiment.experiment_id])],
+        (model.model_id, files(model.model_uri), read(f"runs:/{model.source_run_id}/tree/weights")),
+        (experiment.creation_time, model.creation_timestamp, client.get_registered_model(name).creation_timestamp),
+    ]
+
+
+def test_later_changes_are_copied_and_differences_are_reported(stock, ours):
+    def imported(*options):
+        done = subprocess.run([*COMMAND, stock.uri, "--json", *options], env=os.environ | ours.env, stdout=PIPE)
+        result = json.loads(done.stdout)
+        assert done.returncode == (0 if result["equal"] else 1)
+        return {each["object"] for each in result["failed"] + result["different"]}
+
+    name = unique()
+    old = stock.use()
+    experiment = old.create_experiment(name)
+    run = old.create_run(experiment, tags={"gone": "1", "f(x)": "x" * 9000}).info.run_id
+    old.log_metric(run, "loss", math.inf)
+    old.log_outputs(run, [LoggedModelOutput(gone := old.create_logged_model(experiment).model_id, 0)])
+    old.delete_logged_model(gone)
+    old.create_registered_model(name)
+    for path in "note", "model/a/weights":
+        old.log_text(run, "one", path)
+    for path in "lost", "model", "model/a/weights":
+        old.create_model_version(name, f"runs:/{run}/{path}", run)
+    assert imported() == {f"version {name}/1"}
+
+    old.log_text(run, "two", "note")
+    old.log_metric(run, "loss", 0.1 + 0.2, step=1)
+    old.delete_tag(run, "gone")
+    old.rename_experiment(experiment, unique())
+    old.set_registered_model_alias(name, "champion", "2")
+    assert not imported("--skip-version", f"{name}/1")
+
+    ours.use().set_registered_model_alias(name, "champion", "3")
+    assert imported("--skip-version", f"{name}/1") == {f"model {name}"}
+    assert ours.use().get_registered_model(name).aliases == {"champion": "3"}
 
 
 def test_the_old_server_does_not_get_the_key(ours):

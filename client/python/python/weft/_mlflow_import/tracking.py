@@ -1,0 +1,327 @@
+"""Experiments, runs and logged models. Every step may be repeated: equal points, parameters and inputs count once."""
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+from urllib.parse import quote
+
+from mlflow.entities import ViewType
+
+from . import records
+from .destination import Destination
+from .records import FILES_TAG, ID_TAG, SERVER_TAG, STATE_TAG, Record, as_json, digest, pairs, values
+from .report import Fatal, Report
+from .source import Files, Source, pages
+
+# A request holds 4 MiB.
+BATCHES = {"metrics": 1000, "params": 40, "tags": 40}
+
+
+class Listing:
+    """The ids on the old server. Runs and logged models come oldest first, each with its experiment."""
+
+    def __init__(self, old: Source, report: Report) -> None:
+        self.old = old
+        self.experiments: dict[str, Any] = {}
+        self.runs: dict[str, str] = {}
+        self.models: dict[str, str] = {}
+        self.deleted_runs: list[str] = []
+        self.deleted_experiments: list[Any] = []
+
+        found = pages(old.client.search_experiments, ViewType.ALL)
+        for each in sorted(found, key=lambda each: each.creation_time or 0):
+            if each.lifecycle_stage == "active":
+                self.experiments[each.experiment_id] = each
+            else:
+                self.deleted_experiments.append(each)
+        report.each("listing", "experiment", self.experiments, self.add)
+
+    def add(self, experiment: str) -> None:
+        found = pages(self.old.client.search_runs, [experiment], run_view_type=ViewType.ALL)
+        for info in reversed([run.info for run in found]):
+            if info.lifecycle_stage == "active":
+                self.runs[info.run_id] = experiment
+            else:
+                self.deleted_runs.append(info.run_id)
+        for model in reversed(self.old.logged_models(experiment)):
+            self.models[model.model_id] = experiment
+
+
+class Tracking:
+    def __init__(self, old: Source, new: Destination, report: Report) -> None:
+        self.old = old
+        self.new = new
+        self.report = report
+        self.listing = Listing(old, report)
+        self.experiments = report.experiments
+        # By the old id of a run or logged model: the id that Weft shows.
+        self.ids: dict[str, str] = {}
+        # The old ids of the active copies that earlier imports of this server have made.
+        self.earlier: set[str] = set()
+        # By the old URI of a run's or logged model's files: Weft's URI to register, and that to read.
+        self.locations: dict[str, tuple[str, str]] = {}
+
+        self.known_experiments = {}
+        for each in new.search("POST", "experiments/search", "experiments", view_type="ALL"):
+            if values(each).get(SERVER_TAG) == old.label:
+                self.known_experiments[values(each).get(ID_TAG)] = each
+
+    def new_id(self, old_id: str) -> str:
+        return self.ids.get(old_id, old_id)
+
+    def marks(self, old_id: str) -> dict[str, str]:
+        return {ID_TAG: old_id, SERVER_TAG: self.old.label}
+
+    def copy(self) -> None:
+        listing = self.listing
+        for each in listing.deleted_experiments:
+            self.report.add("skipped", f"experiment {each.name}", "it is deleted")
+        self.report.each("copying", "experiment", listing.experiments, self.copy_experiment)
+
+        # Runs and logged models refer to each other, also across experiments, so all get their ids first. A run's
+        # inputs come before its models' files, which inherit their policies.
+        self.report.each("creating", "run", listing.runs, self.create_run)
+        self.report.each("creating", "logged model", listing.models, self.create_model)
+        self.report.each("copying", "run", [each for each in listing.runs if each in self.ids], self.fill_run)
+        models = [each for each in listing.models if each in self.ids]
+        self.report.each("copying", "logged model", models, self.fill_model)
+        self.report.each("skipping", "deleted run", listing.deleted_runs, self.skip_run)
+
+    def experiment_named(self, name: str, created: int | None = None) -> Any:
+        find = partial(self.new.find, "experiments/get-by-name", "experiment", experiment_name=name)
+        if not find():
+            self.new.create("experiments/create", name=name, import_time=created)
+        return find()
+
+    def copy_experiment(self, old_id: str) -> None:
+        old = self.listing.experiments[old_id]
+        copy = self.known_experiments.get(old_id) or self.experiment_named(old.name, old.creation_time)
+        new_id = copy["experiment_id"]
+        for run in self.new.search("POST", "runs/search", "runs", experiment_ids=[new_id], run_view_type="ALL"):
+            self.remember(run["info"]["run_id"], values(run["data"]), run["info"]["lifecycle_stage"] == "active")
+        for model in self.new.search("POST", "logged-models/search", "models", experiment_ids=[new_id]):
+            self.remember(model["info"]["model_id"], values(model["info"]), True)
+        self.experiments[old_id] = new_id
+
+        # The default experiment often belongs to another user, and needs no change.
+        state = digest([old.name, old.tags])
+        if values(copy).get(STATE_TAG) != state and (old.tags or new_id != "0"):
+            self.new.call("POST", "experiments/update", experiment_id=new_id, new_name=old.name)
+            for tag in pairs(records.tags(as_json(old)) | self.marks(old_id) | {STATE_TAG: state}):
+                self.new.call("POST", "experiments/set-experiment-tag", experiment_id=new_id, **tag)
+            self.report.copied(f"experiment {old.name}")
+
+    def remember(self, new_id: str, tags: dict[str, str], is_active: bool) -> None:
+        old_id = tags.get(ID_TAG)
+        # Any user can set the tag, so the object that has the id itself counts first.
+        if old_id and self.ids.get(old_id) != old_id:
+            self.ids[old_id] = new_id
+            if is_active and tags.get(SERVER_TAG) == self.old.label:
+                self.earlier.add(old_id)
+
+    def keep_id(self, old_id: str) -> None:
+        if self.new.keeps_ids and self.ids[old_id] != old_id:
+            # Nothing is written to an object that the gateway refuses.
+            self.new.call("POST", "imports/keep-id", former_id=old_id, id=self.ids.pop(old_id))
+            self.ids[old_id] = old_id
+
+    def create(self, path: str, old_id: str, experiment: str, labels: dict[str, str], **fields: Any) -> Any:
+        if experiment not in self.experiments:
+            raise ValueError("its experiment was not copied")
+        tags = pairs(labels | self.marks(old_id))
+        return self.new.create(path, old_id, experiment_id=self.experiments[experiment], tags=tags, **fields)
+
+    def create_run(self, old_id: str) -> None:
+        if old_id not in self.ids:
+            run = self.old.client.get_run(old_id)
+            info = run.info
+            # Only this call takes tags of any name and length. The parent may not have its id yet.
+            tags = records.tags(as_json(run.data))
+            for key in records.PARENT_TAG, "mlflow.runName":
+                tags.pop(key, None)
+
+            fields = {"run_name": info.run_name, "user_id": info.user_id, "start_time": info.start_time or 0}
+            created = self.create("runs/create", old_id, self.listing.runs[old_id], tags, **fields)
+            self.ids[old_id] = created["run"]["info"]["run_id"]
+        self.keep_id(old_id)
+
+    def create_model(self, old_id: str) -> None:
+        if old_id not in self.ids:
+            model = self.old.client.get_logged_model(old_id)
+            if model.source_run_id in self.listing.runs and model.source_run_id not in self.ids:
+                raise ValueError("its run was not copied")
+
+            fields = {"name": model.name, "model_type": model.model_type, "import_time": model.creation_timestamp}
+            run = self.new_id(model.source_run_id)
+            created = self.create("logged-models", old_id, self.listing.models[old_id], {}, source_run_id=run, **fields)
+            self.ids[old_id] = created["model"]["info"]["model_id"]
+        self.keep_id(old_id)
+
+    def skip_run(self, old_id: str) -> None:
+        self.report.add("skipped", f"run {old_id}", "it is deleted")
+        if old_id in self.earlier:
+            # If the old run is restored, so is the copy.
+            self.new.call("POST", "runs/set-tag", run_id=self.ids[old_id], key=STATE_TAG, value="")
+            self.new.call("POST", "runs/delete", run_id=self.ids[old_id])
+            self.earlier.remove(old_id)
+
+    def old_run(self, old_id: str) -> tuple[Record, str]:
+        def history(key: str) -> Iterator[Any]:
+            return map(as_json, self.old.client.get_metric_history(old_id, key))
+
+        run = self.old.client.get_run(old_id)
+        return records.run(as_json(run), history, self.new_id), run.info.artifact_uri
+
+    def old_model(self, old_id: str) -> tuple[Record, str]:
+        model = self.old.client.get_logged_model(old_id)
+        return records.logged_model(as_json(model), self.new_id), model.artifact_location
+
+    def log(self, run: str, field: str, items: list[Any]) -> None:
+        for start in range(0, len(items), BATCHES[field]):
+            self.new.call("POST", "runs/log-batch", run_id=run, **{field: items[start : start + BATCHES[field]]})
+
+    def copy_files(self, files: Files, uri: str) -> str:
+        """Copies all that it can, and returns a hash of them."""
+        hashes = {}
+        failures = []
+        for name in files.sizes:
+            try:
+                hashes[name] = files.read(name, partial(self.new.upload, uri, name))
+            except Fatal:
+                raise
+            except Exception as error:
+                failures.append(f"{name}: {error}")
+
+        if failures:
+            raise OSError("; ".join(failures))
+        return digest(hashes)
+
+    def fill_run(self, old_id: str) -> None:
+        run, uri = self.old_run(old_id)
+        copy = self.new.call("GET", "runs/get", run_id=run["id"])["run"]
+        location = (f"runs:/{run['id']}", copy["info"]["artifact_uri"])
+        self.locations[uri] = self.locations[f"runs:/{old_id}"] = location
+
+        # The metrics and parameters are copied even if the artifact store fails.
+        known = values(copy["data"])
+        if known.get(STATE_TAG) != digest(run):
+            self.write_run(run, copy)
+            self.report.copied(f"run {old_id}")
+        if FILES_TAG not in known:
+            self.log(run["id"], "tags", pairs({FILES_TAG: self.copy_files(Files(uri), location[1])}))
+
+    def write_run(self, run: Record, copy: Any) -> None:
+        def post(call: str, **fields: Any) -> None:
+            self.new.call("POST", f"runs/{call}", run_id=run["id"], **fields)
+
+        if copy["info"]["lifecycle_stage"] != "active":
+            post("restore")
+        post("log-inputs", datasets=run["datasets"], models=run["inputs"])
+        post("update", status=run["status"], end_time=run["end_time"])
+        self.log(run["id"], "metrics", [point for points in run["metrics"].values() for point in points])
+        self.log(run["id"], "params", pairs(run["params"]))
+        post("outputs", models=run["outputs"])
+
+        present = records.tags(copy["data"])
+        for key in present.keys() - run["tags"].keys():
+            post("delete-tag", key=key)
+        self.log(run["id"], "tags", pairs(dict(run["tags"].items() - present.items())))
+        post("set-tag", key=STATE_TAG, value=digest(run))
+
+    def fill_model(self, old_id: str) -> None:
+        model, uri = self.old_model(old_id)
+        path = f"logged-models/{model['id']}"
+        copy = self.new.call("GET", path)["model"]["info"]
+        self.locations[uri] = self.locations[f"models:/{old_id}"] = (f"models:/{model['id']}", copy["artifact_uri"])
+
+        if FILES_TAG not in values(copy):
+            copied = self.copy_files(Files(uri), copy["artifact_uri"])
+            self.new.call("PATCH", f"{path}/tags", tags=pairs({FILES_TAG: copied}))
+
+        # A model's metrics can only be logged through a run.
+        scores = self.live_scores(model)
+        if len(scores) < len(model["metrics"]):
+            self.report.add("skipped", f"some metrics of logged model {old_id}", "their run is deleted")
+        state = digest([model, scores])
+        if values(copy).get(STATE_TAG) == state:
+            return
+
+        self.new.call("POST", f"{path}/params", params=pairs(model["params"]))
+        for run in {each["run_id"] for each in scores}:
+            self.log(run, "metrics", [each | {"model_id": model["id"]} for each in scores if each["run_id"] == run])
+        for key in records.tags(copy).keys() - model["tags"].keys():
+            self.new.call("DELETE", f"{path}/tags/{quote(key)}")
+        self.new.call("PATCH", path, status=model["status"])
+        self.new.call("PATCH", f"{path}/tags", tags=pairs(model["tags"] | {STATE_TAG: state}))
+        self.report.copied(f"logged model {old_id}")
+
+    def live_scores(self, model: Record) -> list[Record]:
+        runs = self.listing.runs if self.new.keeps_ids else set(map(self.new_id, self.listing.runs))
+        return [each for each in model["metrics"] if each["run_id"] in runs]
+
+    def compare(self) -> None:
+        """Reads both servers afresh."""
+        listing = self.listing = Listing(self.old, self.report)
+        self.report.each("comparing", "experiment", listing.experiments, self.compare_experiment)
+        self.report.each("comparing", "run", listing.runs, self.compare_run)
+        self.report.each("comparing", "logged model", listing.models, self.compare_model)
+
+        for old_id in sorted(self.earlier - listing.runs.keys() - listing.models.keys()):
+            self.report.add("different", self.new_id(old_id), "it is only in Weft")
+        for old_number, copy in self.known_experiments.items():
+            if old_number not in listing.experiments and copy["lifecycle_stage"] == "active":
+                self.report.add("different", f"experiment {copy['name']}", "it is only in Weft")
+
+    def compare_experiment(self, old_id: str) -> None:
+        old = self.listing.experiments[old_id]
+        tags = records.tags(as_json(old))
+        copy = self.new.find("experiments/get-by-name", "experiment", experiment_name=old.name)
+        # It may have been in use before the import, with tags of its own.
+        found = copy and {"tags": {key: values(copy).get(key) for key in tags}, "stage": copy["lifecycle_stage"]}
+        self.report.compare(f"experiment {old.name}", {"tags": tags, "stage": "active"}, found)
+
+    def compare_run(self, old_id: str) -> None:
+        def history(key: str) -> Iterator[Any]:
+            return self.new.search("GET", "metrics/get-history", "metrics", run_id=run["id"], metric_key=key)
+
+        run, uri = self.old_run(old_id)
+        copy = self.new.find("runs/get", "run", run_id=run["id"]) if old_id in self.ids else None
+        found: Any = copy and records.run(copy, history)
+        if copy:
+            target = copy["info"]["artifact_uri"]
+            run["files"], copied = self.refresh_files(uri, target, values(copy["data"]))
+            if copied:
+                self.log(run["id"], "tags", pairs({FILES_TAG: copied}))
+            found["files"] = records.files(self.new.hashes(target))
+        self.report.compare(f"run {old_id}", run, found)
+
+    def compare_model(self, old_id: str) -> None:
+        model, uri = self.old_model(old_id)
+        path = f"logged-models/{model['id']}"
+        copy = self.new.find(path, "model") if old_id in self.ids else None
+        found: Any = copy and records.logged_model(copy)
+        if copy:
+            target = copy["info"]["artifact_uri"]
+            model["files"], copied = self.refresh_files(uri, target, values(copy["info"]))
+            if copied:
+                self.new.call("PATCH", f"{path}/tags", tags=pairs({FILES_TAG: copied}))
+            found["files"] = records.files(self.new.hashes(target))
+
+            for each in model, found:
+                each["metrics"] = self.live_scores(each)
+                if not self.new.keeps_times:
+                    del each["created"]
+        self.report.compare(f"logged model {old_id}", model, found)
+
+    def refresh_files(self, uri: str, target: str, tags: dict[str, str]) -> tuple[dict[str, str], str | None]:
+        """Only reading the old files shows whether they have changed, so the comparison picks that up.
+
+        Returns their hashes and, if they were copied again, the new value of the tag.
+        """
+        files = Files(uri)
+        hashes = files.hashes()
+        copied = None
+        if tags.get(FILES_TAG) not in (None, digest(hashes)):
+            copied = self.copy_files(files, target)
+            self.report.copied(f"a change of the files of {tags.get(ID_TAG)}")
+        return records.files(hashes), copied
