@@ -136,6 +136,11 @@ def pages(search, *args, **options):
             return found
 
 
+def needs_mlflow_3():
+    """Skips the rest of a test under MLflow 2."""
+    pytest.importorskip("mlflow", minversion="3")
+
+
 def read(uri):
     from mlflow.artifacts import load_text
 

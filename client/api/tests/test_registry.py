@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import mlflow
-from conftest import pages, read, refused, unique
+from conftest import needs_mlflow_3, pages, read, refused, unique
 
 MISSING = "RESOURCE_DOES_NOT_EXIST"
 
@@ -34,6 +34,7 @@ def test_a_registered_model_is_described_and_deleted(client, run, source):
 
 
 def test_every_kind_of_source_is_registered(client, experiment, run, source, tmp_path):
+    needs_mlflow_3()
     name = unique()
     model = client.create_logged_model(experiment, "tree", run)
     (tmp_path / "weights").write_text("logged")

@@ -6,8 +6,8 @@ from pathlib import Path
 import mlflow
 import pytest
 import requests
-from conftest import pages, read, refused, unique
-from mlflow.entities import Dataset, DatasetInput, InputTag, LoggedModelInput, LoggedModelOutput, Metric, Param, RunTag
+from conftest import needs_mlflow_3, pages, read, refused, unique
+from mlflow.entities import Dataset, DatasetInput, InputTag, Metric, Param, RunTag
 from mlflow.entities import ViewType as View
 
 INVALID = "INVALID_PARAMETER_VALUE"
@@ -18,7 +18,7 @@ def history(client, run, key):
     return sorted((each.step, each.timestamp, each.value) for each in client.get_metric_history(run, key))
 
 
-def test_an_experiment_is_renamed_deleted_and_restored(client):
+def test_an_experiment_is_renamed_deleted_and_restored(server, client):
     assert client.get_experiment("0").name == "Default"
     name = f"/Users/é @{unique()}/../".ljust(500, "x")
     experiment = client.create_experiment(name, tags={"a/b": "1"})
@@ -27,7 +27,7 @@ def test_an_experiment_is_renamed_deleted_and_restored(client):
 
     client.set_experiment_tag(experiment, "c", "2")
     assert client.get_experiment_by_name(name).tags == {"a/b": "1", "c": "2"}
-    client.delete_experiment_tag(experiment, "c")
+    server.post("experiments/delete-experiment-tag", experiment_id=experiment, key="c")
     client.rename_experiment(experiment, renamed := unique())
     assert client.get_experiment_by_name(name) is None
     assert client.get_experiment_by_name(renamed).tags == {"a/b": "1"}
@@ -42,9 +42,13 @@ def test_an_experiment_is_renamed_deleted_and_restored(client):
 
 
 def test_missing_things_say_so(client):
-    for get, what in (client.get_experiment, "999"), (client.get_run, "f" * 32), (client.get_logged_model, "m-1"):
+    for get, what in (client.get_experiment, "999"), (client.get_run, "f" * 32):
         with refused(MISSING):
             get(what)
+
+    needs_mlflow_3()
+    with refused(MISSING):
+        client.get_logged_model("m-1")
 
 
 def test_experiments_are_searched(client):
@@ -193,6 +197,7 @@ def test_artifacts(client, run, tmp_path):
 
 
 def test_a_logged_model(client, experiment, run, tmp_path):
+    needs_mlflow_3()
     model = client.create_logged_model(experiment, "tree", run, {"a": "1"}, {"depth": "3"}, "classifier")
     assert model.status == "PENDING"
     (tmp_path / "weights").write_text("w")
@@ -201,8 +206,8 @@ def test_a_logged_model(client, experiment, run, tmp_path):
     client.set_logged_model_tags(model.model_id, {"b": "2"})
     client.delete_logged_model_tag(model.model_id, "a")
     client.log_metric(run, "auc", 0.5, model_id=model.model_id, dataset_name="iris", dataset_digest="d1")
-    client.log_outputs(run, [LoggedModelOutput(model.model_id, 4)])
-    client.log_inputs(run, models=[LoggedModelInput(model.model_id)])
+    client.log_outputs(run, [mlflow.entities.LoggedModelOutput(model.model_id, 4)])
+    client.log_inputs(run, models=[mlflow.entities.LoggedModelInput(model.model_id)])
     client.finalize_logged_model(model.model_id, "READY")
 
     model = client.get_logged_model(model.model_id)
@@ -223,6 +228,7 @@ def test_a_logged_model(client, experiment, run, tmp_path):
 
 
 def test_logged_models_are_searched(client, experiment, run):
+    needs_mlflow_3()
     for n in range(4):
         model = client.create_logged_model(experiment, f"m{n}", run, {"t": str(n)}, {"odd": str(n % 2)})
         client.log_metric(run, "auc", n / 4, model_id=model.model_id, dataset_name=f"d{n // 2}", dataset_digest="x")
@@ -238,6 +244,7 @@ def test_logged_models_are_searched(client, experiment, run):
 
 
 def test_an_odd_name_leaves_the_artifacts_readable(client, run, tmp_path):
+    needs_mlflow_3()  # MLflow 2 cuts a name at `#` before it sends it.
     client.log_text(run, "x", "a%20b.txt")
     with pytest.raises(requests.HTTPError):
         client.log_text(run, "x", "c#d.txt")
@@ -257,5 +264,7 @@ def test_long_values_do_not_end_a_job(client, experiment, run):
 
     pairs = {"f(x)": long}
     assert client.create_run(experiment, tags=pairs).data.tags["f(x)"] == long
+
+    needs_mlflow_3()
     model = client.create_logged_model(experiment, tags=pairs, params=pairs)
     assert model.tags["f(x)"] == model.params["f(x)"] == long

@@ -16,7 +16,7 @@ fn shell(cluster: &Cluster, requirements: &str) -> Shell {
 #[test]
 #[ignore = "system tier: needs Python and a mount"]
 fn runs_are_tracked_and_versions_are_releases() {
-    shell(&Cluster::start_secure(1), QUICK).pytest(TESTS, "test_{tracking,registry,weft}.py");
+    shell(&Cluster::start_secure(1), QUICK).pytest(TESTS, "test_{tracking,registry,weft,former_ids}.py");
 }
 
 #[test]
@@ -29,6 +29,12 @@ fn an_unreadable_file_gets_an_error_status() {
 #[ignore = "long tier: installs MLflow's server"]
 fn a_stock_server_passes_the_same_tests() {
     shell(&Cluster::start(1), LONG).with("SERVER", "stock").pytest(TESTS, "test_{tracking,registry}.py");
+}
+
+#[test]
+#[ignore = "long tier: installs MLflow 2"]
+fn the_client_of_mlflow_2_passes_the_same_tests() {
+    shell(&Cluster::start_secure(1), "requirements-mlflow2.txt").pytest(TESTS, "test_{tracking,registry}.py");
 }
 
 #[test]
