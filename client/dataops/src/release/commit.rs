@@ -41,7 +41,7 @@ const VERSION_DIGITS: usize = 8;
 pub struct Commit {
     /// It becomes the version's message.
     pub message: String,
-    /// The id of the commit that must be the newest, or a start of it that no other commit has.
+    /// The id of the commit that must be the newest, or at least [`Tree::MIN_ID_DIGITS`] of its digits.
     pub parent: Option<String>,
     /// In order, each with its path in the version.
     pub changes: Vec<(String, Change)>,
@@ -246,12 +246,14 @@ impl Releases {
         if commit.parent.as_ref().is_some_and(|parent| !base.id_starts_with(parent)) {
             return Ok(None);
         }
+        // The first digits hold only the number, which a deleted repository of the same name has also used.
         if let Some(parent) = &commit.parent
-            && (1..VERSION_DIGITS).contains(&parent.len())
-            && first_version_with(parent) < ledger.last_number().await?
+            && (1..Tree::MIN_ID_DIGITS).contains(&parent.len())
+            && ledger.last_number().await? > 0
         {
             return Err(Error::Invalid(format!(
-                "the parent commit {parent} is ambiguous: give at least {VERSION_DIGITS} digits of its id"
+                "the parent commit {parent} is ambiguous: give at least {} digits of its id",
+                Tree::MIN_ID_DIGITS
             )));
         }
 
