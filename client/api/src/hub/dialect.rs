@@ -2,16 +2,21 @@
 
 use crate::call::Call;
 
+/// The Hub is also served at `/hub/~0/models`. For an empty commit, 0.x builds the model's URL itself, and takes the
+/// endpoint's last component for the kind. No team can have this name.
+pub(super) const LEGACY_PREFIX: &str = "~0";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Dialect {
-    /// `huggingface_hub` 0.x.
+    /// `huggingface_hub` 0.x, and any client of its endpoint.
     Legacy,
     Current,
 }
 
 impl Dialect {
     pub(super) fn of(call: &Call) -> Dialect {
-        if matches!(client_version(call), Some((0, _))) { Dialect::Legacy } else { Dialect::Current }
+        let has_prefix = call.head.uri.path().split('/').nth(2) == Some(LEGACY_PREFIX);
+        if has_prefix || matches!(client_version(call), Some((0, _))) { Dialect::Legacy } else { Dialect::Current }
     }
 
     /// Early clients parse a time only if it has a fraction of a second.

@@ -1,10 +1,12 @@
 //! The Hugging Face Hub's API. A repository is a path with releases, and a commit is a version.
 
+mod card;
 mod dialect;
 mod lfs;
 mod read;
 mod resume;
 mod route;
+mod settings;
 mod write;
 
 use futures::future::BoxFuture;
@@ -15,7 +17,7 @@ use weft_client::Caller;
 use weft_dataops::release::{Kind, Release, Releases, Tree};
 use weft_listener::Body;
 
-use self::dialect::Dialect;
+use self::dialect::{Dialect, LEGACY_PREFIX};
 pub(crate) use self::lfs::expire_forever;
 use self::route::{Route, check_id};
 use crate::call::{Call, json_response, ok};
@@ -104,6 +106,7 @@ fn no_repository(error: impl Into<Error>) -> Error {
 pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str]) -> BoxFuture<'a, Result> {
     Box::pin(async move {
         let method = call.head.method.clone();
+        let path = if let [LEGACY_PREFIX, "models", rest @ ..] = path { rest } else { path };
         let route = Route::parse(path);
         if let Some(route) = route.as_ref().filter(|route| method == "PUT" && route.action == "upload") {
             return lfs::receive(server, call, route).await;
@@ -118,10 +121,14 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
         match (method.as_str(), path) {
             ("GET", ["api", "whoami-v2"]) => {
                 let auth = json!({ "type": "access_token", "accessToken": { "displayName": key, "role": "write" } });
-                return ok(&json!({ "type": "user", "name": caller.name, "orgs": [], "auth": auth }));
+                let name = &caller.name;
+                return ok(&json!({ "type": "user", "name": name, "fullname": name, "orgs": [], "auth": auth }));
             }
             ("POST", ["api", "repos", "create"]) => return create_or_delete(server, caller, call, true).await,
             ("DELETE", ["api", "repos", "delete"]) => return create_or_delete(server, caller, call, false).await,
+            ("POST", ["api", "repos", "move"]) => {
+                return Err(Cause::Unsupported.with("releases cannot be moved: upload the files under the new name"));
+            }
             ("GET", ["api", "models"]) => return read::list(server, caller, call, Kind::Model).await,
             ("GET", ["api", "datasets"]) => return read::list(server, caller, call, Kind::Dataset).await,
             _ => {}
@@ -132,8 +139,9 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
         let dialect = Dialect::of(call);
         match (method.as_str(), action, rest) {
             ("GET", "auth-check", ["write"]) => write::check(repo).await,
-            ("GET", "" | "auth-check", _) => read::info(repo, dialect, "main").await,
-            ("GET", "revision", [revision]) => read::info(repo, dialect, revision).await,
+            ("GET", "", _) => read::info(repo, dialect, None).await,
+            ("GET", "auth-check", _) => read::info(repo, dialect, Some("main")).await,
+            ("GET", "revision", [revision]) => read::info(repo, dialect, Some(*revision)).await,
             ("GET", "tree", [revision, dir @ ..]) => read::tree(repo, call, revision, &dir.join("/")).await,
             ("POST", "paths-info", [revision]) => read::paths(repo, call, revision).await,
             ("GET" | "HEAD", "resolve", [revision, file @ ..]) => {
@@ -144,6 +152,7 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
             ("POST", "preupload", [revision]) => write::preupload(repo, call, revision).await,
             ("POST", "info", ["lfs", "objects", "batch"]) => lfs::batch(repo, call, &key).await,
             ("POST", "commit", [revision]) => write::commit(repo, call, revision).await,
+            ("PUT", "settings", []) => Box::pin(settings::update(repo, call)).await,
             ("POST", "branch", ["main"]) => write::create_main(repo).await,
             ("POST", "tag", [revision]) => write::tag(repo, call, revision).await,
             ("DELETE", "tag", [alias]) => write::untag(repo, alias).await,

@@ -6,7 +6,7 @@ use weft_dataops::release::{Content, Entry, Kind, Releases, Tree};
 
 use super::dialect::Dialect;
 use super::route::check_id;
-use super::{Repo, no_repository, resume, root};
+use super::{Repo, card, no_repository, resume, root};
 use crate::call::{Call, MAX_JSON_BYTES, ok};
 use crate::error::{Cause, Error, Result};
 use crate::server::{SearchRoot, Server};
@@ -75,8 +75,8 @@ fn describe(tree: &Tree, path: &str, content: &Content, is_expanded: bool, diale
     described
 }
 
-pub(super) async fn info(repo: &Repo<'_>, dialect: Dialect, revision: &str) -> Result {
-    let tree = repo.tree(revision).await?;
+pub(super) async fn info(repo: &Repo<'_>, dialect: Dialect, revision: Option<&str>) -> Result {
+    let tree = repo.tree(revision.unwrap_or("main")).await?;
 
     let mut siblings = Vec::new();
     for Entry { path, content } in
@@ -87,7 +87,7 @@ pub(super) async fn info(repo: &Repo<'_>, dialect: Dialect, revision: &str) -> R
     }
 
     let info = tree.manifest.as_ref().map(|manifest| &manifest.info);
-    ok(&json!({
+    let mut described = json!({
         "id": repo.id,
         "sha": tree.commit_id,
         "author": repo.id.split_once('/').map(|(team, _)| team),
@@ -97,7 +97,13 @@ pub(super) async fn info(repo: &Repo<'_>, dialect: Dialect, revision: &str) -> R
         "downloads": 0,
         "likes": 0,
         "siblings": siblings,
-    }))
+    });
+
+    // `pipeline` gives no revision. Downloads do, and must not depend on the card.
+    if repo.kind == Kind::Model && revision.is_none() {
+        Box::pin(card::add_task(repo, &tree, &mut described)).await?;
+    }
+    ok(&described)
 }
 
 pub(super) async fn tree(repo: &Repo<'_>, call: &mut Call, revision: &str, dir: &str) -> Result {

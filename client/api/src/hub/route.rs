@@ -43,6 +43,12 @@ impl<'a> Route<'a> {
         };
         let has_action =
             |at: &usize| ACTIONS.iter().any(|(name, least)| path.get(*at) == Some(name) && path.len() > at + least);
+        // `TEAM/settings` is a repository, so this action needs both components.
+        if let [team, name, "settings"] = path
+            && !has_action(&1)
+        {
+            return Some(Route { kind, id: format!("{team}/{name}"), action: "settings", rest: &[] });
+        }
         let len = [2, 1].into_iter().find(has_action).or(Some(path.len()).filter(|len| (1..=2).contains(len)))?;
 
         let action = path.get(len).copied().unwrap_or_default();
@@ -70,6 +76,9 @@ mod tests {
     fn a_repository_has_one_or_two_components() {
         for (url, id, action) in [
             ("api/models/team/m", "team/m", ""),
+            ("api/models/team/settings", "team/settings", ""),
+            ("api/models/team/m/settings", "team/m", "settings"),
+            ("api/models/churn/tree/settings", "churn", "tree"),
             ("api/models/team/tree", "team/tree", ""),
             ("api/models/churn/tree/main", "churn", "tree"),
             ("team/resolve/resolve/main/a", "team/resolve", "resolve"),

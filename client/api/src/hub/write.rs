@@ -2,11 +2,12 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use http::StatusCode;
 use ignore::gitignore::GitignoreBuilder;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use weft_dataops::release::{Change, Commit, Kind, MANIFEST};
+use weft_dataops::release::{Change, Commit, Content, Kind, MANIFEST, Tree};
 
 use super::{Repo, read};
 use crate::call::{Call, json_response, ok, parse_json};
@@ -96,15 +97,15 @@ pub(super) async fn preupload(repo: &Repo<'_>, call: &mut Call, revision: &str) 
 
 pub(super) async fn commit(repo: &Repo<'_>, call: &mut Call, revision: &str) -> Result {
     check_target(call, revision)?;
-    repo.tree(revision).await?;
-    let commit = parse_commit(&call.whole(MAX_COMMIT_BYTES).await?.bytes)?;
+    let tree = repo.tree(revision).await?;
+    let commit = parse_commit(&call.whole(MAX_COMMIT_BYTES).await?.bytes, &tree)?;
 
     let id = repo.releases.commit(&repo.path, commit, repo.server.cache.clone()).await?;
     let id = id.ok_or_else(|| Cause::Stale.with("A commit has happened since. Please refresh and try again."))?;
     ok(&json!({ "success": true, "commitOid": id, "commitUrl": format!("{}/commit/{id}", repo.display_url(call)?) }))
 }
 
-fn parse_commit(lines: &[u8]) -> Result<Commit> {
+fn parse_commit(lines: &[u8], tree: &Tree) -> Result<Commit> {
     let mut commit = Commit::default();
     for line in lines.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii().is_empty()) {
         let change = match parse_json(line)? {
@@ -120,7 +121,15 @@ fn parse_commit(lines: &[u8]) -> Result<Commit> {
             }
             Line::File { path, content, .. } => (path, Change::Write(content.into())),
             Line::LfsFile { path, oid } => (path, Change::Link(oid)),
-            Line::DeletedFile { path } => (path, Change::Delete),
+            Line::DeletedFile { path } => match read::find(tree, &path).map(|entry| &entry.content) {
+                Some(Content::Directory) => (path, Change::DeleteDirectory),
+                // The Hub creates this file in every repository, so deleting it must succeed.
+                None if path == ".gitattributes" => {
+                    commit.changes.push((path.clone(), Change::Write(Bytes::new())));
+                    (path, Change::Delete)
+                }
+                _ => (path, Change::Delete),
+            },
             Line::DeletedFolder { path } => (path, Change::DeleteDirectory),
         };
         commit.changes.push(change);
@@ -145,6 +154,9 @@ pub(super) async fn tag(repo: &Repo<'_>, call: &mut Call, revision: &str) -> Res
 
     match repo.releases.alias(&repo.path, alias, Some(version), Some(0)).await {
         Err(weft_dataops::Error::Conflict(why)) => Ok(json_response(StatusCode::CONFLICT, &json!({ "error": why }))),
+        Err(weft_dataops::Error::NotFound(_)) if version == 0 => {
+            Err(Cause::Missing.with("a tag names a version, and the empty commit is none: upload a file first"))
+        }
         moved => ok(&moved?),
     }
 }
