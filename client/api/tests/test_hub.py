@@ -16,16 +16,18 @@ from huggingface_hub import (
     CommitOperationDelete,
     HfApi,
     HfFileSystem,
+    __version__,
     get_hf_file_metadata,
     hf_hub_url,
 )
 from huggingface_hub.errors import (
+    EntryNotFoundError,
     HfHubHTTPError,
-    RemoteEntryNotFoundError,
     RepositoryNotFoundError,
     RevisionNotFoundError,
 )
 
+MAJOR = int(__version__.split(".")[0])
 LARGE = os.urandom(11 << 20)
 
 
@@ -179,7 +181,7 @@ def test_a_stale_parent_is_refused(api, repo):
 
 def test_a_short_id_names_its_commit_or_is_refused(api, repo):
     first = put(api, repo, "file", b"one", parent_commit=api.repo_info(repo).sha[:7]).oid
-    newest = put(api, repo, "file", b"two", parent_commit=first[:8]).oid
+    newest = put(api, repo, "file", b"two", parent_commit=first[:12]).oid
 
     for revision in first[:12], "00001", "0000001", "00000001", "000000000001":
         assert read(api, repo, "file", revision=revision) == b"one"
@@ -187,13 +189,62 @@ def test_a_short_id_names_its_commit_or_is_refused(api, repo):
     assert status(put, api, repo, "file", b"stale", parent_commit=first[:8]) == 412
 
     for version in range(3, 17):
-        newest = put(api, repo, "file", b"%d" % version, parent_commit=newest[: 8 + version % 5]).oid
+        newest = put(api, repo, "file", b"%d" % version, parent_commit=newest[: 12 + version % 5]).oid
     for revision in newest[:7], newest[:8]:
         with pytest.raises(RevisionNotFoundError, match="12 digits"):
             api.repo_info(repo, revision=revision)
 
-    put(api, repo, "file", b"17", parent_commit=newest[:7])
+    put(api, repo, "file", b"17", parent_commit=newest)
     assert status(put, api, repo, "file", b"stale", parent_commit=newest[:7]) == 400
+
+
+def test_a_parent_from_a_deleted_repository_is_refused(api, repo):
+    former = put(api, repo, "file", b"former").oid
+    api.delete_repo(repo)
+    api.create_repo(repo)
+    put(api, repo, "file", b"new")
+
+    assert status(put, api, repo, "file", b"stale", parent_commit=former[:8]) == 400
+    assert status(put, api, repo, "file", b"stale", parent_commit=former[:12]) == 412
+
+
+def test_deletions_that_the_hub_accepts(api, repo):
+    put(api, repo, "dir/file", b"x")
+    newest = put(api, repo, "dir.txt", b"x").oid
+
+    assert api.delete_file(".gitattributes", repo).oid == newest
+    api.delete_file("dir", repo)
+    assert api.list_repo_files(repo) == ["dir.txt"]
+    assert status(api.delete_file, "dir", repo) == 404
+
+
+def test_the_endpoint_for_0x_takes_an_empty_commit(api):
+    script = f"""
+import huggingface_hub as hub
+repo = hub.create_repo("team/{unique()}").repo_id
+first = hub.upload_file(repo_id=repo, path_in_repo="file", path_or_fileobj=bytes(2000))
+assert hub.create_commit(repo, [], commit_message="Nothing").oid == first.oid
+assert open(hub.hf_hub_download(repo, "file"), "rb").read() == bytes(2000)
+"""
+    env = {**os.environ, "HF_ENDPOINT": f"{api.endpoint}/~0/models", "HF_TOKEN": api.token}
+    subprocess.run([sys.executable, "-c", script], env=env, check=True)
+
+
+def test_the_visibility_changes(api, repo):
+    put(api, repo, "file", b"x")
+    assert repo in weft("catalog", "search", repo[5:])
+
+    for private in True, True, False:
+        api.update_repo_settings(repo, private=private)
+        assert api.model_info(repo).private == private
+    assert repo not in weft("catalog", "search", repo[5:])
+    assert status(api.update_repo_settings, repo, gated="manual") == 400
+
+
+def test_a_card_names_the_task(api, repo):
+    put(api, repo, "README.md", b"---\npipeline_tag: fill-mask\nlibrary_name: transformers\n---\n")
+    info = api.model_info(repo)
+    assert (info.pipeline_tag, info.library_name) == ("fill-mask", "transformers")
 
 
 def test_the_steps_of_push_to_hub_take_small_shards(api, tmp_path):
@@ -245,8 +296,9 @@ def test_what_is_missing_has_its_own_error(api, repo):
         with pytest.raises(RevisionNotFoundError):
             read(api, repo, "file", revision=revision)
     for path in ["absent", "file/below", "weft-release.json"]:
-        with pytest.raises(RemoteEntryNotFoundError):
+        with pytest.raises(EntryNotFoundError) as caught:
             read(api, repo, path)
+        assert caught.value.response.status_code == 404
 
 
 def test_a_published_version_is_a_commit(api, tmp_path):
@@ -274,7 +326,8 @@ def test_a_key_has_the_rights_of_its_user(api, gateway, repo):
     assert read(ben, readable, "file") == b"open"
     assert status(put, ben, readable, "file", b"changed") == 403
     assert status(ben.create_tag, readable, tag="mine") == 403
-    assert status(ben.auth_check, readable, write=True) == 403
+    if MAJOR > 0:
+        assert status(ben.auth_check, readable, write=True) == 403
     assert status(ben.list_repo_files, repo) == 403
     assert ben.repo_exists(repo)
     url = hf_hub_url(repo, "file", endpoint=api.endpoint)
@@ -284,6 +337,7 @@ def test_a_key_has_the_rights_of_its_user(api, gateway, repo):
         assert status(api.repo_info, readable, token=token) == 401
 
 
+@pytest.mark.skipif(MAJOR == 0, reason="it falls back to LFS")
 def test_an_upload_with_xet_says_what_to_set(api, repo):
     env = {**os.environ, "HF_ENDPOINT": api.endpoint, "HF_TOKEN": api.token}
     del env["HF_HUB_DISABLE_XET"]
@@ -344,6 +398,7 @@ def test_concurrent_commits_lose_no_file(api, key, repo):
     assert tree(api.snapshot_download(repo)) == {name: name.encode() for name in names}
 
 
+@pytest.mark.skipif(MAJOR < 2, reason="it would send the card to huggingface.co")
 def test_a_card_is_pushed(api, repo):
     script = f"from huggingface_hub import ModelCard; ModelCard('---\\nlicense: mit\\n---').push_to_hub('{repo}')"
     env = {**os.environ, "HF_ENDPOINT": api.endpoint, "HF_TOKEN": api.token}
@@ -371,6 +426,7 @@ def test_a_private_repository_is_private_in_an_empty_directory(api):
     assert api.model_info(repo).private
 
 
+@pytest.mark.skipif(MAJOR == 0, reason="it has no such call")
 def test_the_client_verifies_what_it_has_downloaded(api, repo, tmp_path):
     put(api, repo, "small", b"x")
     put(api, repo, "large", LARGE)

@@ -21,12 +21,13 @@ def environment(gateway, key):
     datasets.config.USE_PARQUET_EXPORT = False
 
 
-def test_a_configuration_and_a_tokenizer_are_pushed_and_loaded():
+def test_a_configuration_and_a_tokenizer_are_pushed_and_loaded(tmp_path):
     from transformers import AutoConfig, AutoTokenizer, BertConfig, BertTokenizer
 
     words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "warp", "weft"]
     BertConfig(num_hidden_layers=2).push_to_hub("team/bert")
-    BertTokenizer(vocab={word: number for number, word in enumerate(words)}).push_to_hub("team/bert")
+    (tmp_path / "vocab.txt").write_text("\n".join(words))
+    BertTokenizer.from_pretrained(tmp_path).push_to_hub("team/bert")
     weft("model", "alias", "/models/team/bert", "champion", "latest")
     BertConfig(num_hidden_layers=3).push_to_hub("team/bert")
 

@@ -38,6 +38,17 @@ fn libraries_push_and_load() {
 }
 
 #[test]
+#[ignore = "long tier: installs huggingface_hub 0.36 and 1"]
+fn earlier_clients_push_and_load() {
+    for list in ["requirements-hub-0.txt", "requirements-hub-1.txt"] {
+        let cluster = Cluster::start_secure(1);
+        let shell = shell(&cluster, &[list]);
+        shell.pytest(TESTS, "test_hub.py");
+        shell.pytest(TESTS, "test_hub_libraries.py");
+    }
+}
+
+#[test]
 #[ignore = "long tier: downloads a model from Hugging Face"]
 fn an_edge_serves_a_public_model_without_its_source() {
     let cloud = Cluster::start_secure(1);
