@@ -1,6 +1,7 @@
 """huggingface_hub against the gateway: a repository is a path with releases, and a commit is a version."""
 
 import hashlib
+import json
 import os
 import subprocess
 import sys
@@ -180,22 +181,27 @@ def test_a_stale_parent_is_refused(api, repo):
 
 
 def test_a_short_id_names_its_commit_or_is_refused(api, repo):
-    first = put(api, repo, "file", b"one", parent_commit=api.repo_info(repo).sha[:7]).oid
-    newest = put(api, repo, "file", b"two", parent_commit=first[:12]).oid
+    ids = [api.repo_info(repo).sha]
+    for version in range(1, 18):
+        ids.append(put(api, repo, "file", b"%d" % version, parent_commit=ids[-1][:7]).oid)
 
-    for revision in first[:12], "00001", "0000001", "00000001", "000000000001":
-        assert read(api, repo, "file", revision=revision) == b"one"
-    assert status(put, api, repo, "file", b"stale", parent_commit=first[:7]) == 400
-    assert status(put, api, repo, "file", b"stale", parent_commit=first[:8]) == 412
-
-    for version in range(3, 17):
-        newest = put(api, repo, "file", b"%d" % version, parent_commit=newest[: 12 + version % 5]).oid
-    for revision in newest[:7], newest[:8]:
+    for revision in ids[16][:5], ids[16][:7].upper(), ids[16][:20], "00016":
+        assert read(api, repo, "file", revision=revision) == b"16"
+    for stale in ids[0][:7], ids[16][:7], "0000001":
+        assert status(put, api, repo, "file", b"stale", parent_commit=stale) == 412
+    for revision in "0000001", "00000010":
         with pytest.raises(RevisionNotFoundError, match="12 digits"):
             api.repo_info(repo, revision=revision)
 
-    put(api, repo, "file", b"17", parent_commit=newest)
-    assert status(put, api, repo, "file", b"stale", parent_commit=newest[:7]) == 400
+
+def test_the_id_from_an_earlier_gateway_names_the_commit(api, repo):
+    put(api, repo, "file", b"one")
+    digest = json.loads(weft("cat", f"/models/{repo}/1/weft-release.json"))["digest"]
+    numbered = "00000001" + digest.removeprefix("sha256:")[:32]
+    put(api, repo, "file", b"two", parent_commit=numbered)
+
+    assert api.repo_info(repo, revision=numbered).sha == numbered
+    assert read(api, repo, "file", revision=numbered[:12]) == b"one"
 
 
 def test_a_parent_from_a_deleted_repository_is_refused(api, repo):
@@ -204,7 +210,7 @@ def test_a_parent_from_a_deleted_repository_is_refused(api, repo):
     api.create_repo(repo)
     put(api, repo, "file", b"new")
 
-    assert status(put, api, repo, "file", b"stale", parent_commit=former[:8]) == 400
+    assert status(put, api, repo, "file", b"stale", parent_commit=former[:7]) == 412
     assert status(put, api, repo, "file", b"stale", parent_commit=former[:12]) == 412
 
 

@@ -64,9 +64,10 @@ impl<'a> Repo<'a> {
         }
     }
 
-    async fn versions(&self) -> Result<Vec<Release>> {
+    /// Each with its commit's id.
+    async fn versions(&self) -> Result<Vec<(Release, String)>> {
         let root = SearchRoot::find(&self.caller.fs, &self.path).await.map_err(no_repository)?;
-        let versions = self.releases.versions(&self.path).await.map_err(no_repository)?;
+        let versions = self.releases.commits(&self.path).await.map_err(no_repository)?;
         root.check_unmoved().await.map_err(no_repository)?;
         Ok(versions)
     }

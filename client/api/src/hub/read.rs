@@ -176,8 +176,7 @@ pub(super) async fn refs(repo: &Repo<'_>) -> Result {
     let main = repo.readable_tree("main").await?;
 
     let mut tags = Vec::new();
-    for release in repo.versions().await? {
-        let id = release.info.commit_id();
+    for (release, id) in repo.versions().await? {
         let tag = |name: &String| json!({ "name": name, "ref": format!("refs/tags/{name}"), "targetCommit": id });
         tags.extend(release.aliases.iter().filter(|alias| *alias != "latest").map(tag));
     }
@@ -191,11 +190,10 @@ pub(super) async fn commits(repo: &Repo<'_>, dialect: Dialect, revision: &str) -
     let newest = repo.tree(revision).await?.version();
 
     let mut commits = Vec::new();
-    for release in repo.versions().await?.iter().rev().filter(|each| each.info.version <= newest) {
+    for (release, id) in repo.versions().await?.iter().rev().filter(|(each, _)| each.info.version <= newest) {
         let info = &release.info;
         let (title, message) = info.message.split_once('\n').unwrap_or((&info.message, ""));
         let authors = [json!({ "user": info.publisher.name })];
-        let id = info.commit_id();
         let date = dialect.time(&info.time);
         commits.push(json!({ "id": id, "authors": authors, "date": date, "title": title, "message": message.trim() }));
     }

@@ -6,23 +6,24 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt, stream};
 use tokio::time::Instant;
 use weft_client::Flags;
 
 use super::content::sha256;
 use super::erase::permitted;
+use super::hashed_id::{ID_DIGITS, is_hashed_id, numbered_part};
 use super::history::note;
 use super::identity::Identities;
-use super::ledger::{Ledger, lost_race, user_name};
+use super::ledger::{CONCURRENCY, Ledger, lost_race, user_name};
 use super::private::make_private;
 use super::publish::Filled;
 use super::read_back::{self, Claim, unproven};
 use super::reference::parse_version;
 use super::staging::Staged;
 use super::upload::{Blob, Previous, Upload};
-use super::{Content, Entry, Info, Manifest, PublishOptions, Ref, Releases, Source, manifest, tree};
+use super::{Content, Entry, Info, Manifest, PublishOptions, Ref, Release, Releases, Source, manifest, tree};
 use crate::RevisionCache;
 use crate::catalog::Catalog;
 use crate::dir::Dir;
@@ -32,8 +33,9 @@ use crate::path::{self, join, split};
 use crate::task::detached;
 
 const LOCK: &str = "commit.lock";
-/// A commit's id begins with its version, in this many hexadecimal digits.
+/// A commit's id holds its version in this many hexadecimal digits.
 const VERSION_DIGITS: usize = 8;
+const CACHED_ID_BYTES: usize = 256;
 
 /// The changes of one commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,7 +43,7 @@ const VERSION_DIGITS: usize = 8;
 pub struct Commit {
     /// It becomes the version's message.
     pub message: String,
-    /// The id of the commit that must be the newest, or at least [`Tree::MIN_ID_DIGITS`] of its digits.
+    /// The id of the commit that must be the newest, or a start of it that is not ambiguous.
     pub parent: Option<String>,
     /// In order, each with its path in the version.
     pub changes: Vec<(String, Change)>,
@@ -65,7 +67,7 @@ pub enum Change {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Tree {
-    /// 40 hexadecimal digits: 8 of the version's number, and 32 of its digest.
+    /// 40 hexadecimal digits. They begin with a letter from feature level 12 on, and are otherwise [`Info::commit_id`].
     pub commit_id: String,
     /// Its directory in the cluster.
     pub directory: String,
@@ -74,7 +76,7 @@ pub struct Tree {
 }
 
 impl Info {
-    /// See [`Tree::commit_id`].
+    /// An id that names the commit at every gateway: 8 hexadecimal digits of its number, and 32 of its digest.
     pub fn commit_id(&self) -> String {
         commit_id(self.version, &self.digest)
     }
@@ -103,7 +105,7 @@ pub(crate) fn version_of_commit(id: &str) -> Option<u64> {
         return None;
     }
 
-    let version = first_version_with(id);
+    let version = first_version_with(numbered_part(id));
     let is_decimal = id.bytes().all(|digit| digit.is_ascii_digit());
     let is_number = is_decimal && (id.len() < Tree::MIN_ID_DIGITS || version == 0);
     (!is_number).then_some(version)
@@ -128,7 +130,12 @@ impl Tree {
     }
 
     fn id_starts_with(&self, digits: &str) -> bool {
-        self.commit_id.starts_with(&digits.to_ascii_lowercase())
+        let id = match &self.manifest {
+            Some(manifest) if is_hashed_id(digits) => manifest.info.hashed_id(),
+            Some(manifest) => manifest.info.commit_id(),
+            None => self.commit_id.clone(),
+        };
+        id.starts_with(&digits.to_ascii_lowercase())
     }
 
     /// `None` unless the entry is a regular file.
@@ -203,13 +210,38 @@ impl Releases {
                 (Some(version), _) => Some(version),
                 _ if revision == "main" => Some(ledger.newest().await?),
                 (None, Ok(Ref::Version(number))) if ledger.may_be_other_commit(revision, number, cache).await? => None,
-                (None, Ok(at)) => optional(ledger.resolve(&at).await)?,
+                (None, Ok(at)) => optional(ledger.resolve_revision(&at).await)?,
                 (None, Err(_)) => None,
             };
 
             let Some(version) = version else { return Ok(None) };
-            let tree = optional(ledger.as_commit(version, cache).await)?;
-            Ok(tree.filter(|tree| by_commit.is_none() || tree.id_starts_with(revision)))
+            let Some(mut tree) = optional(ledger.as_commit(version, cache).await)? else { return Ok(None) };
+            if by_commit.is_some() && !tree.id_starts_with(revision) {
+                return Ok(None);
+            }
+            if by_commit.is_some() && revision.len() == ID_DIGITS {
+                // A client looks in its cache under the id that it has asked for.
+                tree.commit_id = revision.to_ascii_lowercase();
+            }
+            Ok(Some(tree))
+        })
+    }
+
+    /// As [`Releases::versions`], each with its [`Tree::commit_id`].
+    pub fn commits<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<Vec<(Release, String)>>> {
+        Box::pin(async move {
+            let ledger = self.ledger(path).await?;
+            let names = ledger.names().await?;
+            let reads = stream::iter(names.versions.clone()).map(|version: u64| ledger.read_commit(version));
+            let mut reads = reads.buffered(CONCURRENCY);
+
+            let mut commits = Vec::new();
+            while let Some(read) = reads.next().await {
+                let Some((info, id)) = permitted(optional(read))?.flatten() else { continue };
+                let aliases = names.aliases_of(info.version);
+                commits.push((Release { path: ledger.path.clone(), aliases, info }, id));
+            }
+            Ok(commits)
         })
     }
 
@@ -243,18 +275,10 @@ impl Releases {
     ) -> Result<Option<String>> {
         let newest = ledger.names().await?.versions.pop_last().unwrap_or(0);
         let base = ledger.as_commit(newest, cache).await?;
-        if commit.parent.as_ref().is_some_and(|parent| !base.id_starts_with(parent)) {
-            return Ok(None);
-        }
-        // The first digits hold only the number, which a deleted repository of the same name has also used.
         if let Some(parent) = &commit.parent
-            && (1..Tree::MIN_ID_DIGITS).contains(&parent.len())
-            && ledger.last_number().await? > 0
+            && !Box::pin(ledger.is_parent(&base, parent)).await?
         {
-            return Err(Error::Invalid(format!(
-                "the parent commit {parent} is ambiguous: give at least {} digits of its id",
-                Tree::MIN_ID_DIGITS
-            )));
+            return Ok(None);
         }
 
         let blobs = Blobs::find(ledger, &base, commit, cache).await?;
@@ -268,7 +292,12 @@ impl Releases {
             ledger.repair_latest(note("publish", &user_name(&self.fs).await?)).await?;
             base.commit_id
         } else {
-            self.publish_entries(ledger, &base, &commit.message, entries, sources).await?.commit_id()
+            let info = self.publish_entries(ledger, &base, &commit.message, entries, sources).await?;
+            match ledger.read_commit(info.version).await {
+                Ok((_, id)) => id,
+                // The commit is made, and this id names it too.
+                Err(_) => info.commit_id(),
+            }
         };
 
         for upload in blobs.uploads {
@@ -340,6 +369,37 @@ impl Ledger {
         }
     }
 
+    /// A version's description, and the id that the Hub shows for it.
+    fn read_commit(&self, version: u64) -> BoxFuture<'_, Result<(Info, String)>> {
+        Box::pin(async move {
+            let (info, provenance) = Info::read_with_provenance(&self.fs, &join(&self.path, version)).await?;
+            let info = Info { version, ..info };
+            let id = if provenance.hashed_id { info.hashed_id() } else { info.commit_id() };
+            Ok((info, id))
+        })
+    }
+
+    /// Whether `parent` names `base`. Fails if it may also name another commit.
+    async fn is_parent(&self, base: &Tree, parent: &str) -> Result<bool> {
+        if !base.id_starts_with(parent) {
+            return Ok(false);
+        }
+        // The empty commit has no work that could be overwritten.
+        if base.version() == 0 || !(1..Tree::MIN_ID_DIGITS).contains(&parent.len()) {
+            return Ok(true);
+        }
+        if is_hashed_id(parent) {
+            return Ok(self.find_commit(parent).await? == Some(base.version()));
+        }
+
+        // These digits hold little but the number, which a deleted repository of the same name has also used.
+        if is_hashed_id(&base.commit_id) {
+            return Ok(false);
+        }
+        let least = Tree::MIN_ID_DIGITS;
+        Err(Error::Invalid(format!("the parent commit {parent} is ambiguous: give at least {least} digits of its id")))
+    }
+
     /// Includes versions that are retired or rolled back, whose ids clients may still hold.
     async fn last_number(&self) -> Result<u64> {
         Ok(Box::pin(self.numbering()).await?.last)
@@ -377,7 +437,15 @@ impl Ledger {
                 manifest
             }
         };
-        Ok(Tree { commit_id: manifest.info.commit_id(), directory, manifest: Some(manifest) })
+        let id = match cache.get::<String>(&attr, "id") {
+            Some(id) => id,
+            None => {
+                let id = Arc::new(self.read_commit(version).await?.1);
+                cache.put(&attr, "id", id.clone(), CACHED_ID_BYTES);
+                id
+            }
+        };
+        Ok(Tree { commit_id: String::clone(&id), directory, manifest: Some(manifest) })
     }
 }
 

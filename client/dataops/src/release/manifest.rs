@@ -89,6 +89,9 @@ pub struct Provenance {
     pub(crate) identities: Identities,
     #[serde(skip_serializing)]
     pub(crate) resolved: Option<ResolvedOrigins>,
+    /// Whether the Hub shows the version's hashed id in place of its numbered one.
+    #[serde(skip_serializing)]
+    pub(crate) hashed_id: bool,
 }
 
 /// What MLflow's registry records with a version. A text is empty if it is unknown.
@@ -239,13 +242,20 @@ pub(super) fn encode(info: &Info, provenance: &Provenance, files: &[Entry]) -> V
         identities: Option<&'a Identities>,
         #[serde(skip_serializing_if = "Option::is_none")]
         resolved: Option<&'a ResolvedOrigins>,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        hashed_id: bool,
     }
     let resolved = provenance.resolved.as_ref();
-    let only_identities =
-        Provenance { identities: provenance.identities.clone(), resolved: resolved.cloned(), ..Provenance::default() };
+    let hashed_id = provenance.hashed_id;
+    let only_identities = Provenance {
+        identities: provenance.identities.clone(),
+        resolved: resolved.cloned(),
+        hashed_id,
+        ..Provenance::default()
+    };
     let identities = Some(&provenance.identities).filter(|identities| !identities.is_empty());
     let provenance = Some(provenance).filter(|provenance| **provenance != only_identities);
-    let description = Description { info, provenance, identities, resolved };
+    let description = Description { info, provenance, identities, resolved, hashed_id };
     let mut out = serde_json::to_vec_pretty(&description).expect("the keys are strings");
     out.truncate(out.len() - "\n}".len());
 

@@ -233,6 +233,7 @@ impl Filled {
         let ledger = &staged.ledger;
         staged.set_listed(is_listed).await?;
         let info = manifest::completed(info, &entries);
+        let provenance = Provenance { hashed_id: ledger.gives_hashed_ids().await?, ..provenance };
 
         // The manifest holds the number and is sealed with the tree, so the number cannot be found by retrying.
         let _locks = register::lock(ledger, &info).await?;

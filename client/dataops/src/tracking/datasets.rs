@@ -176,7 +176,9 @@ impl Tracking {
 
             let at =
                 if suffix.is_empty() { parts.next().map_or(Ok(Ref::latest()), str::parse) } else { suffix.parse() };
-            let release = Ledger::open(&self.fs, &dir).await?.release(&at?).await?;
+            let ledger = Ledger::open(&self.fs, &dir).await?;
+            let version = ledger.resolve_revision(&at?).await?;
+            let release = ledger.read_release(version, Vec::new()).await?;
             let inside = join(&release.directory(), parts.collect::<Vec<_>>().join("/"));
             return Ok(self.fs.try_exists(inside).await?.then(|| release.id()));
         }

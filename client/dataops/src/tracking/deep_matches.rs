@@ -12,6 +12,7 @@ use crate::governance::inputs::Origins;
 use crate::governance::name_index::NameIndex;
 use crate::locate::{DirId, Location, locate};
 use crate::path::components;
+use crate::release::is_hashed_id;
 
 /// In one request.
 const MAX_PATHS: usize = 64;
@@ -109,6 +110,15 @@ fn patterns(location: &str, is_volume_hidden: bool) -> Vec<Pattern> {
         if nth == 0 {
             let ids = components(&suffix).filter(|part| is_id(part));
             all.extend(ids.map(|id| Pattern { path: format!("{id}/"), length }));
+        }
+        // The servers know no commit ids, so a short one stands for all versions.
+        let commit = suffix.rsplit_once('@').filter(|(_, at)| is_hashed_id(at));
+        if let Some((ledger, _)) = commit {
+            all.push(Pattern { path: format!("{ledger}/*/"), length });
+            if is_volume_hidden {
+                let tails = ledger.match_indices('/').map(|(at, _)| format!("{}/*", &ledger[at..]));
+                all.extend(tails.map(|path| Pattern { path, length }));
+            }
         }
         // Any component may be the volume's junction.
         if is_volume_hidden && !is_local {

@@ -136,7 +136,7 @@ impl Tracking {
 
             let resolve = async {
                 let at = at.parse::<Ref>()?;
-                Ledger::open(&self.fs, &ledger).await?.resolve(&at).await
+                Ledger::open(&self.fs, &ledger).await?.resolve_revision(&at).await
             };
             if let Some(version) = visible(resolve.await)? {
                 return Ok(Reached::Whole(join(&ledger, version)));
