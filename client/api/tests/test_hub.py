@@ -236,14 +236,22 @@ assert open(hub.hf_hub_download(repo, "file"), "rb").read() == bytes(2000)
     subprocess.run([sys.executable, "-c", script], env=env, check=True)
 
 
-def test_the_visibility_changes(api, repo):
-    put(api, repo, "file", b"x")
-    assert repo in weft("catalog", "search", repo[5:])
+def test_the_visibility_changes(api, tmp_path):
+    repo = f"{unique()}/{unique()}"
+    path = f"/models/{repo}"
+    weft("mkdir", "-p", os.path.dirname(path))
+    weft("mkdir", "-m", "775", path)
+    mode = json.loads(weft("stat", path, "--json"))["mode"]
+    (tmp_path / "file").write_text("x")
+    weft("model", "publish", tmp_path, path)
 
     for private in True, True, False:
         api.update_repo_settings(repo, private=private)
+        if private:
+            weft("model", "publish", tmp_path, path)
         assert api.model_info(repo).private == private
-    assert repo not in weft("catalog", "search", repo[5:])
+        assert (repo in weft("catalog", "search", os.path.basename(path))) != private
+    assert json.loads(weft("stat", path, "--json"))["mode"] == mode
     assert status(api.update_repo_settings, repo, gated="manual") == 400
 
 

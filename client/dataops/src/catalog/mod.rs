@@ -85,11 +85,16 @@ impl Catalog {
     /// Lists a release, table, topic or directory, or brings its entry up to date. Also returns warnings about files that
     /// could not be described.
     pub async fn add(&self, path: &str) -> Result<(Entry, Vec<String>)> {
-        self.store(path, None).await
+        self.store(path, None, false).await
     }
 
-    /// With `newest`, updates the entry of releases to end with that version, and keeps its owner.
-    async fn store(&self, path: &str, newest: Option<u64>) -> Result<(Entry, Vec<String>)> {
+    /// Lists releases up to a version.
+    pub(crate) async fn add_version(&self, path: &str, newest: u64) -> Result<()> {
+        self.store(path, Some(newest), false).await.map(drop)
+    }
+
+    /// With `newest`, the entry of releases ends with that version. An update keeps its owner.
+    async fn store(&self, path: &str, newest: Option<u64>, is_update: bool) -> Result<(Entry, Vec<String>)> {
         let path = path::canonicalize(&self.fs, &path::normalize(path)?).await?;
         let dir = self.fs.locate(&path).await?;
         if dir.found.kind != Kind::Directory || !dir.volume.is_live() {
@@ -115,11 +120,11 @@ impl Catalog {
             warnings.push(format!("the catalog lists the first {} of {all} columns", entry.columns.len()));
         }
 
-        let mut stored = match newest {
-            Some(_) => dir.volume.update_catalog_entry(self.fs.cred(), dir.found.ino, encode(&entry)).await,
-            None => dir.volume.set_catalog_entry(self.fs.cred(), dir.found.ino, Some(encode(&entry))).await,
+        let mut stored = match is_update {
+            true => dir.volume.update_catalog_entry(self.fs.cred(), dir.found.ino, encode(&entry)).await,
+            false => dir.volume.set_catalog_entry(self.fs.cred(), dir.found.ino, Some(encode(&entry))).await,
         };
-        if matches!(stored, Err(weft_client::Error::Refused(Refusal::NoSpace { .. }))) && newest.is_none() {
+        if matches!(stored, Err(weft_client::Error::Refused(Refusal::NoSpace { .. }))) && !is_update {
             self.evict().await?;
             stored = dir.volume.set_catalog_entry(self.fs.cred(), dir.found.ino, Some(encode(&entry))).await;
         }
@@ -217,7 +222,7 @@ impl Catalog {
             match self.stored(path).await?.pop() {
                 Some(stored) if stored.is_stale => self.update_stale(&stored).await,
                 Some(Stored { entry, .. }) if entry.versions.last() == Some(&version) => {
-                    self.store(path, Some(version)).await.map(drop)
+                    self.store(path, Some(version), true).await.map(drop)
                 }
                 _ => Ok(()),
             }
@@ -288,7 +293,7 @@ impl Catalog {
     async fn update(&self, path: &str, stored: &Stored, revision: Revision) -> Result<()> {
         match revision {
             Revision::Keep => Ok(()),
-            Revision::Describe(newest) => self.store(path, Some(newest)).await.map(drop),
+            Revision::Describe(newest) => self.store(path, Some(newest), true).await.map(drop),
             Revision::Withdraw => {
                 let (slot, dir) = stored.id;
                 let volume = self.volume(slot).await?.ok_or_else(|| unlisted(path))?;

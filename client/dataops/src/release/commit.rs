@@ -17,7 +17,7 @@ use super::hashed_id::{ID_DIGITS, is_hashed_id, numbered_part};
 use super::history::note;
 use super::identity::Identities;
 use super::ledger::{CONCURRENCY, Ledger, lost_race, user_name};
-use super::private::make_private;
+use super::private::{Visibility, make_private};
 use super::publish::Filled;
 use super::read_back::{self, Claim, unproven};
 use super::reference::parse_version;
@@ -324,8 +324,14 @@ impl Releases {
         }
         provenance.identities = Identities::of(&self.fs, &info).await?;
 
-        let is_private = self.is_private(&ledger.path).await?;
-        let is_listed = !is_private && (base.version() == 0 || ledger.is_listed(base.version()).await? != Some(false));
+        let is_unlisted = base.version() > 0 && ledger.visibility(base.version()).await? == Some(Visibility::Unlisted);
+        let visibility = if is_unlisted {
+            Visibility::Unlisted
+        } else if self.is_private(&ledger.path).await? {
+            Visibility::Private
+        } else {
+            Visibility::Listed
+        };
 
         let mut origins = Origins::default();
         for (version, dir) in carried_over(&ledger.path, &blobs) {
@@ -341,12 +347,14 @@ impl Releases {
             let upload = Upload { staged: &staged, root, previous, blobs, progress: &(), uploaded: 0.into() };
             let top = upload.run(&mut entries).await?;
 
-            let filled = Filled { info, provenance, entries, top, is_listed, base: Some(base.version()) };
+            let filled = Filled { info, provenance, entries, top, visibility, base: Some(base.version()) };
             filled.conclude(&upload, None, &mut warnings).await
         };
         let filled = fill.await;
         let release = staged.abandon_if_failed(filled).await?;
 
+        // It may have been made private meanwhile.
+        let is_listed = visibility == Visibility::Listed && matches!(self.is_private(&ledger.path).await, Ok(false));
         if is_listed && let Err(error) = Catalog::new(self.fs.clone()).add(&ledger.path).await {
             tracing::warn!(%error, path = ledger.path, "the catalog entry is out of date");
         }

@@ -15,6 +15,7 @@ use weft_core::limits::MAX_INLINE;
 use weft_core::namespace::flags::{HISTORY, record_name};
 
 use super::history::{self, Action, Event, Record};
+use super::private::Visibility;
 use super::reference::{LATEST, parse_version};
 use super::{Erasure, Info, Kind, Ref, Release};
 use crate::error::{At, Error, Result, optional};
@@ -228,10 +229,18 @@ impl Ledger {
 
     /// Whether the catalog may describe a version; `None` if its publisher did not record that.
     pub(crate) async fn is_listed(&self, version: u64) -> Result<Option<bool>> {
+        Ok(self.visibility(version).await?.map(|visibility| visibility == Visibility::Listed))
+    }
+
+    pub(super) async fn visibility(&self, version: u64) -> Result<Option<Visibility>> {
         let dir = self.version_dir(version).await?;
         match self.volume.get_xattr(self.fs.cred(), dir.ino, listed_xattr()).await {
             Err(weft_client::Error::Refused(Refusal::NoXattr)) => Ok(None),
-            value => Ok(Some(value.at(&self.path)? == "1")),
+            value => Ok(Some(match &value.at(&self.path)?[..] {
+                b"1" => Visibility::Listed,
+                b"private" => Visibility::Private,
+                _ => Visibility::Unlisted,
+            })),
         }
     }
 
@@ -486,7 +495,7 @@ async fn open_dependents(fs: &Fs, path: &str) -> Result<()> {
     Ok(())
 }
 
-/// On the directory of a version: `1`, or `0` if it was published with `--unlisted`.
+/// On the directory of a version: `1`, `0` if it was published with `--unlisted`, or `private` if its path was.
 pub(super) fn listed_xattr() -> XattrName {
     XattrName::parse("user.weft.listed").expect("a valid name")
 }

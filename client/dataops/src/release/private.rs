@@ -3,25 +3,123 @@
 //! All of a team's paths have the same permissions, so an attribute marks the private ones.
 
 use bytes::Bytes;
-use futures::TryStreamExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, TryStreamExt};
 use weft_client::fs::Fs;
-use weft_client::{Refusal, SetAttr, XattrMode, XattrName};
+use weft_client::{Attr, Refusal, SetAttr, XattrMode, XattrName};
 use weft_core::access::group_gids::GROUP_GIDS;
 use weft_core::access::{Acl, Who};
 
 use super::Releases;
+use super::ledger::{Ledger, user_name};
+use crate::catalog::Catalog;
 use crate::dir::Dir;
-use crate::error::{At, Error, Result};
+use crate::error::{At, Error, Result, optional};
 use crate::path::split;
+use crate::task::detached;
 
+/// Holds the former mode in three octal digits, or `1` if the path was created as private.
 const MARK: &str = "user.weft.private";
 
+/// Whether the catalog may describe a version.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Visibility {
+    Listed,
+    Unlisted,
+    /// Only once its path is made public.
+    Private,
+}
+
 impl Releases {
-    /// Whether only its owner can enter a path, or it was created as private and is still closed to others.
+    /// Whether only its owner can enter a path, or it was made private and is still closed to others.
     pub fn is_private<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<bool>> {
         is_private(&self.fs, path)
     }
+
+    /// Makes a path private as [`Releases::create`] does, or restores its permissions and its entry in the catalog.
+    /// It is for the owner. Repeating it completes an interrupted call.
+    pub async fn set_private(&self, path: &str, is_private: bool) -> Result<()> {
+        let ledger = self.ledger(path).await?;
+        detached(move || if is_private { hide(ledger).boxed_local() } else { reveal(ledger).boxed_local() }).await
+    }
+
+    /// Whether a path is private, and its owner has not listed it all the same.
+    pub(super) async fn is_hidden(&self, path: &str) -> Result<bool> {
+        let catalog = Catalog::new(self.fs.clone());
+        Ok(optional(self.is_private(path).await)? == Some(true) && !matches!(catalog.find(path).await, Ok(Some(_))))
+    }
+}
+
+async fn hide(ledger: Ledger) -> Result<()> {
+    let Ledger { fs, path, .. } = &ledger;
+    if !is_private(fs, path).await? {
+        let dir = Dir::open(fs, path).await?;
+        // This comes first, since any writer could set the mark.
+        close(&dir, dir.attr.acl.as_ref(), &user_name(fs).await?).await?;
+        set(&dir, MARK, format!("{:03o}", dir.attr.mode & 0o777).into()).await?;
+    }
+    optional(Catalog::new(fs.clone()).remove(path).await).map(drop)
+}
+
+async fn reveal(ledger: Ledger) -> Result<()> {
+    let Ledger { fs, path, volume, ino, .. } = &ledger;
+    let dir = Dir::open(fs, path).await?;
+    let mark = match volume.get_xattr(fs.cred(), *ino, xattr(MARK)).await {
+        Err(weft_client::Error::Refused(Refusal::NoXattr)) if dir.attr.mode & 0o077 != 0 => return Ok(()),
+        Err(weft_client::Error::Refused(Refusal::NoXattr)) => Bytes::new(),
+        mark => mark.at(path)?,
+    };
+    set_access(&dir, &reopened(&dir.attr, &mark)).await?;
+
+    for version in ledger.versions().await?.into_iter().rev() {
+        if ledger.visibility(version).await? != Some(Visibility::Unlisted) {
+            Catalog::new(fs.clone()).add_version(path, version).await?;
+            break;
+        }
+    }
+
+    match volume.remove_xattr(fs.cred(), *ino, xattr(MARK)).await {
+        Err(weft_client::Error::Refused(Refusal::NoXattr)) => Ok(()),
+        removed => removed.at(path),
+    }
+}
+
+/// Entries come back from the default ACL, which `weft share` keeps current. A saved ACL would undo revocations.
+fn reopened(attr: &Attr, mark: &[u8]) -> Acl {
+    let former = match u16::from_str_radix(&String::from_utf8_lossy(mark), 8) {
+        Ok(mode) if mark.len() == 3 => mode,
+        _ => attr.default_acl.as_ref().map(Acl::mode).filter(|mode| mode & 0o077 != 0).unwrap_or(0o755),
+    };
+    let mode = attr.mode | former;
+
+    let mut acl = attr.acl.clone().unwrap_or_else(|| Acl::from_mode(mode)).with_mode(mode);
+    if let Some(default) = &attr.default_acl {
+        for who in default.users().map(Who::User).chain(default.groups().map(Who::Group)).chain([Who::OwningGroup]) {
+            if acl.effective(who).unwrap_or(0) == 0 {
+                acl = acl.with_entry(who, default.effective(who));
+            }
+        }
+    }
+    acl.with_mode(mode)
+}
+
+/// Admits the owner and, unless the parent directory has the user's name, the groups of `shared`.
+async fn close(dir: &Dir, shared: Option<&Acl>, user: &str) -> Result<()> {
+    let is_personal = split(split(&dir.path).0.trim_end_matches('/')).1 == user;
+    match shared {
+        Some(shared) if !is_personal => set_access(dir, &for_groups(shared)).await,
+        _ => set_access(dir, &Acl::from_mode(0o700)).await,
+    }
+}
+
+/// A minimal ACL is set as a mode, which masks the directory's named entries and keeps them.
+async fn set_access(dir: &Dir, acl: &Acl) -> Result<()> {
+    if !acl.is_mode() {
+        return set(dir, "system.posix_acl_access", acl.to_value()).await;
+    }
+    let mode = Some((dir.attr.mode & 0o7000) | acl.mode());
+    dir.fs.set_metadata(&dir.path, SetAttr { mode, ..SetAttr::default() }).await?;
+    Ok(())
 }
 
 fn is_private<'a>(fs: &'a Fs, path: &'a str) -> BoxFuture<'a, Result<bool>> {
@@ -47,12 +145,7 @@ pub(super) async fn make_private(parent: &Dir, name: &str, user: &str) -> Result
 
     if is_own && fs.read_dir(&dir.path).await?.try_next().await?.is_none() {
         set(&dir, MARK, Bytes::from_static(b"1")).await?;
-        let is_personal = split(parent.path.trim_end_matches('/')).1 == user;
-        match parent.attr.default_acl.as_ref().map(for_groups) {
-            Some(acl) if !is_personal && !acl.is_mode() => set(&dir, "system.posix_acl_access", acl.to_value()).await?,
-            _ if dir.attr.mode & 0o077 == 0 => {}
-            _ => _ = fs.set_metadata(&dir.path, SetAttr { mode: Some(0o700), ..SetAttr::default() }).await?,
-        }
+        close(&dir, parent.attr.default_acl.as_ref(), user).await?;
     }
 
     if !is_own || !is_private(fs, &dir.path).await? {
@@ -62,10 +155,10 @@ pub(super) async fn make_private(parent: &Dir, name: &str, user: &str) -> Result
     Ok(())
 }
 
-/// Admits the owner, and the groups that a default ACL has from `weft share`.
-fn for_groups(default: &Acl) -> Acl {
-    let groups = default.groups().filter(|gid| GROUP_GIDS.contains(gid)).map(Who::Group);
-    groups.fold(Acl::from_mode(0o700), |acl, group| acl.with_entry(group, default.effective(group)))
+/// Admits the owner, and the groups that an ACL has from `weft share`.
+fn for_groups(shared: &Acl) -> Acl {
+    let groups = shared.groups().filter(|gid| GROUP_GIDS.contains(gid)).map(Who::Group);
+    groups.fold(Acl::from_mode(0o700), |acl, group| acl.with_entry(group, shared.effective(group)))
 }
 
 async fn set(dir: &Dir, name: &'static str, value: Bytes) -> Result<()> {

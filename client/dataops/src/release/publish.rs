@@ -11,6 +11,7 @@ use super::draft::Draft;
 use super::history::note;
 use super::ledger::{Ledger, Numbering, lost_race};
 use super::listing::Listing;
+use super::private::Visibility;
 use super::reference::LATEST;
 use super::staging::Staged;
 use super::upload::{Previous, Upload, Written};
@@ -71,7 +72,17 @@ impl Releases {
         let alias = options.alias.as_deref().map(check_name).transpose()?;
         let before = optional(self.fs.metadata(&path).await)?;
 
-        let attempted = self.publish_draft(draft, source, options, alias).await;
+        // A new path is not private, whatever the umask.
+        let is_ledger = before.as_ref().is_some_and(|dir| dir.flags().has(Flags::LEDGER));
+        let visibility = if options.unlisted {
+            Visibility::Unlisted
+        } else if is_ledger && Box::pin(self.is_hidden(&path)).await? {
+            Visibility::Private
+        } else {
+            Visibility::Listed
+        };
+
+        let attempted = self.publish_draft(draft, source, options, visibility, alias).await;
         if attempted.as_ref().is_err_and(|error| !error.is_transient())
             && let Err(error) = self.restore_path(&path, before).await
         {
@@ -80,7 +91,14 @@ impl Releases {
         let mut published = attempted?;
 
         if !options.unlisted {
-            published.warnings.extend(match Catalog::new(self.fs.clone()).add(&path).await {
+            let list = async {
+                // It may have been made private during the upload.
+                if is_ledger && self.is_hidden(&path).await? {
+                    return Err(Error::Invalid("it is private".into()));
+                }
+                Catalog::new(self.fs.clone()).add(&path).await
+            };
+            published.warnings.extend(match Box::pin(list).await {
                 Ok((_, warnings)) => warnings,
                 Err(error) => vec![format!("{path} was not listed in the catalog: {error}")],
             });
@@ -107,6 +125,7 @@ impl Releases {
         mut draft: Draft,
         source: &'a Source,
         options: &'a PublishOptions,
+        visibility: Visibility,
         alias: Option<&'a str>,
     ) -> LocalBoxFuture<'a, Result<Published>> {
         Box::pin(async move {
@@ -129,7 +148,7 @@ impl Releases {
                     staged => staged?,
                 };
 
-                let filled = self.fill(&staged, draft, !options.unlisted, alias).await;
+                let filled = self.fill(&staged, draft, visibility, alias).await;
                 let was_fenced = match &filled {
                     Ok(_) => false,
                     Err(error) => staged.was_fenced(error).await.unwrap_or(false),
@@ -185,7 +204,7 @@ impl Releases {
         &'a self,
         staged: &'a Staged,
         draft: Draft,
-        is_listed: bool,
+        visibility: Visibility,
         alias: Option<&'a str>,
     ) -> LocalBoxFuture<'a, Result<Published>> {
         Box::pin(async move {
@@ -201,7 +220,7 @@ impl Releases {
             let upload = Upload { staged, root: &root, previous, blobs: HashMap::new(), progress, uploaded: 0.into() };
             let top = self.upload(&upload, &mut listing).await?;
 
-            let filled = Filled { info, provenance, entries: listing.entries, top, is_listed, base: None };
+            let filled = Filled { info, provenance, entries: listing.entries, top, visibility, base: None };
             let release = filled.conclude(&upload, alias, &mut warnings).await?;
             Ok(Published { release, uploaded_bytes: upload.uploaded.into_inner(), warnings })
         })
@@ -215,7 +234,7 @@ pub(super) struct Filled {
     pub(super) entries: Vec<Entry>,
     /// The entries of its root.
     pub(super) top: Written,
-    pub(super) is_listed: bool,
+    pub(super) visibility: Visibility,
     /// The version that must still be the newest, or 0. Otherwise publishing loses a race.
     pub(super) base: Option<u64>,
 }
@@ -228,10 +247,10 @@ impl Filled {
         alias: Option<&str>,
         warnings: &mut Vec<String>,
     ) -> Result<Release> {
-        let Filled { info, provenance, entries, mut top, is_listed, base } = self;
+        let Filled { info, provenance, entries, mut top, visibility, base } = self;
         let staged = upload.staged;
         let ledger = &staged.ledger;
-        staged.set_listed(is_listed).await?;
+        staged.set_listed(visibility).await?;
         let info = manifest::completed(info, &entries);
         let provenance = Provenance { hashed_id: ledger.gives_hashed_ids().await?, ..provenance };
 

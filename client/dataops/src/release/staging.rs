@@ -11,6 +11,7 @@ use weft_client::{Attr, Expect, Flags, Ino, Kind, Lock, Refusal, Revision, Sourc
 use weft_core::governance::hints::ReleaseIdentity;
 
 use super::ledger::{CONCURRENCY, FileLock, Ledger, STAGING, listed_xattr, skip_xattr};
+use super::private::Visibility;
 use super::{Info, MANIFEST, Provenance, manifest, pins};
 use crate::error::{At, Error, Result, optional};
 use crate::governance::inheritance::governing;
@@ -103,9 +104,13 @@ impl Staged {
     }
 
     /// Records whether the catalog may ever describe this version.
-    pub(super) async fn set_listed(&self, is_listed: bool) -> Result<()> {
+    pub(super) async fn set_listed(&self, visibility: Visibility) -> Result<()> {
         let Ledger { fs, volume, path, .. } = &self.ledger;
-        let value = if is_listed { "1" } else { "0" };
+        let value = match visibility {
+            Visibility::Listed => "1",
+            Visibility::Unlisted => "0",
+            Visibility::Private => "private",
+        };
         volume.set_xattr(fs.cred(), self.ino, listed_xattr(), value.into(), XattrMode::Set).await.at(path)
     }
 
