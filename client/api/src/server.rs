@@ -192,7 +192,7 @@ impl Service for Server {
             ["mlflow", rest @ ..] => {
                 ("mlflow", mlflow::answer(self, &mut call, rest).await.unwrap_or_else(Error::for_mlflow))
             }
-            ["hub", rest @ ..] => ("hub", hub::answer(self, &mut call, rest).await.unwrap_or_else(Error::for_hub)),
+            ["hub", rest @ ..] => ("hub", hub::respond(self, &mut call, rest).await),
             _ => {
                 let remedy = "MLFLOW_TRACKING_URI must end in /mlflow, and HF_ENDPOINT in /hub";
                 return text(StatusCode::NOT_FOUND, remedy);

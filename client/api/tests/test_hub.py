@@ -214,6 +214,13 @@ def test_a_parent_from_a_deleted_repository_is_refused(api, repo):
     assert status(put, api, repo, "file", b"stale", parent_commit=former[:12]) == 412
 
 
+def test_a_name_that_escapes_on_windows_is_refused(api, repo):
+    for name in r"..\up", r"a/b\..\..\..\up", r"C:\top":
+        with pytest.raises(HfHubHTTPError, match="on Windows") as caught:
+            put(api, repo, name, b"x")
+        assert "x-request-id" in caught.value.response.headers
+
+
 def test_deletions_that_the_hub_accepts(api, repo):
     put(api, repo, "dir/file", b"x")
     newest = put(api, repo, "dir.txt", b"x").oid

@@ -104,7 +104,17 @@ fn no_repository(error: impl Into<Error>) -> Error {
     }
 }
 
-pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str]) -> BoxFuture<'a, Result> {
+/// Returns the client's id of the request, which its errors then show.
+pub(crate) async fn respond(server: &Server, call: &mut Call, path: &[&str]) -> Response<Body> {
+    let id = call.head.headers.get("x-request-id").or(call.head.headers.get("x-amzn-trace-id")).cloned();
+    let mut response = answer(server, call, path).await.unwrap_or_else(Error::for_hub);
+    if let Some(id) = id {
+        response.headers_mut().insert("x-request-id", id);
+    }
+    response
+}
+
+fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str]) -> BoxFuture<'a, Result> {
     Box::pin(async move {
         let method = call.head.method.clone();
         let path = if let [LEGACY_PREFIX, "models", rest @ ..] = path { rest } else { path };

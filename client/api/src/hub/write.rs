@@ -132,9 +132,20 @@ fn parse_commit(lines: &[u8], tree: &Tree) -> Result<Commit> {
             },
             Line::DeletedFolder { path } => (path, Change::DeleteDirectory),
         };
+        if let (path, Change::Write(_) | Change::Link(_)) = &change {
+            check_for_windows(path)?;
+        }
         commit.changes.push(change);
     }
     Ok(commit)
+}
+
+fn check_for_windows(path: &str) -> Result<()> {
+    let is_absolute = matches!(path.as_bytes(), [b'\\', ..] | [_, b':', b'/' | b'\\', ..]) || path.contains("/\\");
+    if is_absolute || path.split(['/', '\\', ':']).any(|part| part == "..") {
+        return Err(Cause::Invalid.with(format!("{path:?} would leave the download's directory on Windows: rename it")));
+    }
+    Ok(())
 }
 
 /// `push_to_hub(revision="main")` first creates that branch, and goes on if it exists.
