@@ -5,6 +5,7 @@
 //! 256 consecutive versions never share a short id, and a search reads one manifest in 256.
 
 use futures::future::BoxFuture;
+use weft_client::{Ino, Refusal};
 
 use super::content::sha256;
 use super::ledger::Ledger;
@@ -38,8 +39,11 @@ pub(super) fn numbered_part(id: &str) -> &str {
 impl Ledger {
     /// Whether the cluster has feature level 12. Below it, gateways that know only numbered ids are usual.
     pub(super) async fn gives_hashed_ids(&self) -> Result<bool> {
-        let found = Box::pin(self.volume.find_directories(self.fs.cred(), &[self.ino])).await.at(&self.path)?;
-        Ok(found.is_some())
+        let found = Box::pin(self.volume.find_directories(self.fs.cred(), &[Ino::ROOT])).await;
+        match found {
+            Err(weft_client::Error::Refused(Refusal::Unsupported { .. })) => Ok(false),
+            found => Ok(found.at(&self.path)?.is_some()),
+        }
     }
 
     /// As [`Ledger::resolve`], and also takes the start of a hashed id. As in git, an alias of that name comes first.
