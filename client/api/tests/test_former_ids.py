@@ -38,3 +38,12 @@ def test_an_id_is_neither_taken_over_nor_shadowed(gateway, ours, client, experim
         assert keep(ours, former, run) is None
     for wanted, stored in (former, other), (run, other), (uuid.uuid4().hex, run):
         assert keep(ours, wanted, stored) == "RESOURCE_ALREADY_EXISTS"
+
+
+def test_a_free_experiment_id_and_the_order_of_ties_are_kept(ours, client):
+    ids = [ours.post("experiments/create", name=unique(), import_id="7171")["experiment_id"] for _ in range(2)]
+    assert ids[0] == "7171" != ids[1]
+
+    for digit in "c1e5a":
+        ours.post("runs/create", experiment_id="7171", run_name=digit, start_time=1, import_id=digit * 32)
+    assert [each.info.run_name for each in client.search_runs(["7171"])] == list("15ace")

@@ -136,7 +136,7 @@ def test_later_changes_are_copied_and_differences_are_reported(stock, ours):
 
     name = unique()
     old = stock.use()
-    experiment = old.create_experiment(name)
+    experiment = old.create_experiment(name, tags={"gone": "1"})
     run = old.create_run(experiment, tags={"gone": "1", "f(x)": "x" * 9000}).info.run_id
     old.log_metric(run, "loss", math.inf)
     old.log_outputs(run, [LoggedModelOutput(gone := old.create_logged_model(experiment).model_id, 0)])
@@ -153,7 +153,11 @@ def test_later_changes_are_copied_and_differences_are_reported(stock, ours):
     old.delete_tag(run, "gone")
     old.rename_experiment(experiment, unique())
     old.set_registered_model_alias(name, "champion", "2")
-    assert not imported("--skip-version", f"{name}/1")
+    old.delete_experiment_tag(experiment, "gone")
+    assert not imported("--skip-version", f"{name}/1", "--skip-version", f"{name}/4")
+    assert "gone" not in ours.use().get_experiment(experiment).tags
+    assert ours.use().create_model_version(name, f"runs:/{run}/model").version == "5"
+    ours.use().delete_model_version(name, "5")
 
     ours.use().set_registered_model_alias(name, "champion", "3")
     assert imported("--skip-version", f"{name}/1") == {f"model {name}"}

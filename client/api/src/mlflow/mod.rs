@@ -49,6 +49,8 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
         let fields = imports::translate_request(store, fields).await?;
         let backdated = fields.integer("import_time")?.map(|time_ms| store.clone().with_import_time(time_ms));
         let store = backdated.as_ref().unwrap_or(store);
+        let imported = fields.optional("import_id")?.map(|id| store.clone().with_import_id(&id));
+        let store = imported.as_ref().unwrap_or(store);
 
         let answer = match route {
             ["imports", action] => imports::answer(store, action, fields),

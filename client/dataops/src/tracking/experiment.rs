@@ -95,6 +95,12 @@ impl Tracking {
         while root.entry(&id.to_string()).await?.is_some() {
             id = next_number(id.0);
         }
+        if let Some(wanted) = self.wanted_experiment()
+            && root.entry(&wanted.to_string()).await?.is_none()
+        {
+            id = wanted;
+        }
+
         let request_id = self.request_id.clone();
         let experiment =
             Experiment { id, name: name.into(), artifact_location, tags, request_id, ..Experiment::default() };

@@ -138,6 +138,21 @@ impl Filter {
         })
     }
 
+    /// The values that the id of a run or of its parent is compared with.
+    pub(super) fn run_ids(&mut self) -> Vec<&mut BTreeSet<String>> {
+        let mut found = Vec::new();
+        for (key, test) in &mut self.clauses {
+            let is_id = matches!(
+                (key.entity, key.name.as_str()),
+                (Entity::Attribute, "run_id") | (Entity::Tag, super::PARENT_TAG)
+            );
+            if is_id && let Test::In { values, .. } = test {
+                found.push(values);
+            }
+        }
+        found
+    }
+
     /// Whether an object can match, given one of its attributes. A search need not read those that cannot.
     pub(super) fn admits(&self, attribute: &str, text: &str) -> bool {
         let mut tests = self.clauses.iter().filter(|(key, _)| key.entity == Entity::Attribute && key.name == attribute);

@@ -1,18 +1,21 @@
 //! The ids and times that imported objects had on another server.
 //!
 //! An id names its experiment, so an imported run or logged model is stored under a new one, and its former id is an
-//! alias. The index has the symlinks `FORMER -> STORED` and `of-STORED -> FORMER`, without the `m-` of a model. It counts
-//! only if it belongs to root or to the owner of the experiments' directory, who can replace any run anyway.
+//! alias. The index has the symlinks `FORMER` and `of-STORED`, without the `m-` of a model. Each points to `NAME=ID`, so
+//! it is void under another name. The index counts only if it belongs to root or to the owner of the experiments'
+//! directory, who can replace any run anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
-use weft_client::Kind;
+use weft_client::fs::Fs;
+use weft_client::{Cred, Kind};
 use weft_core::access::WRITE;
 
-use super::{CONCURRENCY, ModelId, RunId, Tracking, now_ms};
+use super::filter::Filter;
+use super::{CONCURRENCY, ExperimentId, ModelId, RunId, Tracking, now_ms};
 use crate::dir::Dir;
 use crate::error::{At, Error, Result, optional, visible};
 use crate::path::join;
@@ -29,6 +32,25 @@ impl Tracking {
     #[must_use]
     pub fn with_import_time(self, time_ms: i64) -> Tracking {
         Tracking { import_ms: Some(time_ms.min(now_ms()).max(0)), ..self }
+    }
+
+    /// The id that the object which a call creates had on another server. An experiment keeps it if it is free.
+    #[must_use]
+    pub fn with_import_id(self, id: &str) -> Tracking {
+        Tracking { import_id: Some(id.into()), ..self }
+    }
+
+    pub(super) fn wanted_experiment(&self) -> Option<ExperimentId> {
+        let Ok(id) = self.import_id.as_deref()?.parse::<ExperimentId>() else { return None };
+        (id != ExperimentId::DEFAULT).then_some(id)
+    }
+
+    /// Searches break ties by id, so that of an imported object continues with the first 8 digits of its former one.
+    pub(super) fn new_id(&self, experiment: ExperimentId, nonce: u128) -> RunId {
+        match self.import_id.as_deref().and_then(digits_of) {
+            Some(former) => RunId::new(experiment, (u128::from(former.experiment().0) << 96) | (nonce >> 32)),
+            None => RunId::new(experiment, nonce),
+        }
     }
 
     pub(super) fn creation_ms(&self) -> i64 {
@@ -69,12 +91,12 @@ impl Tracking {
                     index.remove(&format!("{REVERSE}{removed}")).await?;
                     index.remove(&forward).await?;
                 }
-                self.fs.symlink(stored.to_string(), join(&index.path, &forward)).await?;
+                index.fs.symlink(format!("{forward}={stored}"), join(&index.path, &forward)).await?;
             }
 
             // Replies show the former id only once it leads to the object.
             if known.is_none() {
-                self.fs.symlink(&forward, join(&index.path, &reverse)).await?;
+                index.fs.symlink(format!("{reverse}={former}"), join(&index.path, &reverse)).await?;
             }
             Ok(())
         })
@@ -95,21 +117,34 @@ impl Tracking {
         self.linked_ids(REVERSE, ids).await
     }
 
-    /// A `runs:` or `models:` URI with the stored id in place of a former one.
+    /// Lets a filter of runs match by former ids too.
+    pub(super) async fn add_stored_ids(&self, filter: &mut Filter) -> Result<()> {
+        for values in filter.run_ids() {
+            let ids: BTreeSet<RunId> = values.iter().filter_map(|text| digits_of(text)).collect();
+            let stored = self.stored_ids(ids).await?;
+            values.extend(stored.values().map(RunId::to_string));
+        }
+        Ok(())
+    }
+
+    /// One of MLflow's URIs with the stored id in place of a former one.
     pub(crate) async fn stored_uri(&self, uri: &str) -> Result<String> {
-        let digits = match uri.split_once(':') {
-            Some(("runs", rest)) => rest.trim_start_matches('/').get(..32),
-            Some(("models", rest)) => rest.trim_start_matches('/').strip_prefix("m-").and_then(|id| id.get(..32)),
+        let found = match uri.split_once(':') {
+            Some(("runs", rest)) => rest.split('/').find_map(digits_of),
+            Some(("mlflow-artifacts", rest)) if !rest.starts_with("/models/") => rest.split('/').find_map(digits_of),
+            Some(("models", rest)) if rest.trim_start_matches('/').starts_with("m-") => {
+                rest.split('/').find_map(digits_of)
+            }
             _ => None,
         };
-        let Some(Ok(id)) = digits.map(str::parse::<RunId>) else { return Ok(uri.into()) };
+        let Some(id) = found else { return Ok(uri.into()) };
         let stored = self.stored_id(id).await?;
         Ok(uri.replacen(&id.to_string(), &stored.to_string(), 1))
     }
 
     fn linked_ids(&self, prefix: &'static str, ids: BTreeSet<RunId>) -> BoxFuture<'_, Result<BTreeMap<RunId, RunId>>> {
         Box::pin(async move {
-            let found = if ids.is_empty() { None } else { visible(self.id_index().await)?.flatten() };
+            let found = if ids.is_empty() { None } else { visible(self.id_index(&self.fs).await)?.flatten() };
             let Some(index) = found.as_ref() else { return Ok(BTreeMap::new()) };
 
             let reads = stream::iter(ids).map(|id| async move {
@@ -127,8 +162,8 @@ impl Tracking {
     }
 
     /// `None` also if another user has put something in its place.
-    async fn id_index(&self) -> Result<Option<Dir>> {
-        let root = Dir::open(&self.fs, &self.roots.experiments).await?;
+    async fn id_index(&self, fs: &Fs) -> Result<Option<Dir>> {
+        let root = Dir::open(fs, &self.roots.experiments).await?;
         let Some(attr) = root.entry(INDEX).await? else { return Ok(None) };
         let is_trusted = attr.kind == Kind::Directory && [0, root.attr.uid].contains(&attr.uid);
         Ok(is_trusted.then(|| root.listed(INDEX, attr)))
@@ -136,22 +171,37 @@ impl Tracking {
 
     fn writable_id_index(&self) -> BoxFuture<'_, Result<Dir>> {
         Box::pin(async move {
-            let root = Dir::open_shared(&self.fs, &self.roots.experiments).await?;
-            let uid = self.fs.client().effective_cred(self.fs.cred())?.uid;
-            if ![0, root.attr.uid].contains(&uid) {
-                return Err(Error::Denied(format!("only root and the owner of {} may import ids", root.path)));
-            }
+            let own = Dir::open_shared(&self.fs, &self.roots.experiments).await?;
+            own.volume.access(self.fs.cred(), own.attr.ino, WRITE).await.at(&own.path)?;
+
+            let fs = self.index_writer(&own)?;
+            let root = Dir::open(&fs, &own.path).await?;
             if root.entry(INDEX).await?.is_none() {
                 root.make_shared(INDEX, 0o1755).await?;
             }
 
-            let Some(index) = self.id_index().await? else {
+            let Some(index) = self.id_index(&fs).await? else {
                 let path = join(&root.path, INDEX);
                 return Err(Error::Conflict(format!("{path} belongs to another user: remove it, and import again")));
             };
-            index.volume.access(self.fs.cred(), index.attr.ino, WRITE).await.at(&index.path)?;
+            index.volume.access(fs.cred(), index.attr.ino, WRITE).await.at(&index.path)?;
             Ok(index)
         })
+    }
+
+    /// A team's volume belongs to root. An administrator who signs in cannot make a key of root, and so acts as root here.
+    fn index_writer(&self, root: &Dir) -> Result<Fs> {
+        let client = self.fs.client();
+        if [0, root.attr.uid].contains(&client.effective_cred(self.fs.cred())?.uid) {
+            return Ok(self.fs.clone());
+        }
+        if client.effective_cred(&Cred::root())?.uid != 0 && client.effective_cred(&Cred::administrator())?.uid == 0 {
+            return Ok(Fs::new(client.clone(), Cred::administrator()));
+        }
+        Err(Error::Denied(format!(
+            "use a key of root, of the owner of {} or of a cluster administrator who signs in",
+            root.path
+        )))
     }
 
     async fn check_id_unused(&self, wanted: RunId, holder: RunId) -> Result<()> {
@@ -164,6 +214,11 @@ impl Tracking {
     }
 }
 
+/// Of the id of a run or logged model.
+pub(super) fn digits_of(text: &str) -> Option<RunId> {
+    text.strip_prefix("m-").unwrap_or(text).parse().ok()
+}
+
 fn read_link<'a>(index: &'a Dir, name: &'a str) -> BoxFuture<'a, Result<Option<RunId>>> {
     Box::pin(async move {
         let Some(attr) = index.entry(name).await? else { return Ok(None) };
@@ -173,7 +228,7 @@ fn read_link<'a>(index: &'a Dir, name: &'a str) -> BoxFuture<'a, Result<Option<R
         }
 
         let target = index.volume.readlink(index.fs.cred(), attr.ino).await.at(&index.path)?;
-        let id = String::from_utf8_lossy(&target).parse::<RunId>();
-        id.map(Some).map_err(|_| Error::Corrupt(format!("{} is damaged: remove it", join(&index.path, name))))
+        let id = String::from_utf8_lossy(&target).strip_prefix(&format!("{name}=")).and_then(digits_of);
+        id.map(Some).ok_or_else(|| Error::Corrupt(format!("{} is damaged: remove it", join(&index.path, name))))
     })
 }

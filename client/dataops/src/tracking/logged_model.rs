@@ -103,7 +103,7 @@ impl Tracking {
         let location = experiment::read(&parent, experiment).await?.artifact_location;
 
         let claim = self.claim(parent.child(REQUESTS).await?, &new, Overlap::Separate).await?;
-        let id = ModelId(RunId::new(experiment, claim.nonce));
+        let id = ModelId(self.new_id(experiment, claim.nonce));
         let now = self.creation_ms();
         let model = LoggedModel {
             format: FORMAT,

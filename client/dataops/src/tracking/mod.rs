@@ -104,12 +104,14 @@ pub struct Tracking {
     request_id: Option<String>,
     /// When the object that is being imported was created.
     import_ms: Option<i64>,
+    /// Its id on the former server.
+    import_id: Option<String>,
 }
 
 impl Tracking {
     /// Different users can share one cache.
     pub fn new(fs: Fs, roots: Arc<Roots>, cache: Arc<RevisionCache>) -> Tracking {
-        Tracking { fs, roots, cache, request_id: None, import_ms: None }
+        Tracking { fs, roots, cache, request_id: None, import_ms: None, import_id: None }
     }
 
     /// The namespace.

@@ -50,6 +50,8 @@ impl Tracking {
             }
 
             let ledger = self.registered(name).await?;
+            let stored = self.stored_uri(&new.source).await?;
+            let new = NewVersion { source: stored, ..new };
             let (owner, rest) = self.find_source(&new.source).await?;
             let source = self.path_below(&owner, &rest)?;
 

@@ -41,7 +41,7 @@ impl Tracking {
 
         let request = ("run", user, start_ms, &tags);
         let claim = self.claim(parent.child(REQUESTS).await?, &request, Overlap::Separate).await?;
-        let id = RunId::new(experiment, claim.nonce);
+        let id = self.new_id(experiment, claim.nonce);
         let artifact_location = location.map(|uri| format!("{uri}/{id}/{ARTIFACTS}"));
         let mut run = Run { format: FORMAT, user: user.into(), start_ms, artifact_location, tags, ..Run::default() };
         if run.name().is_empty() {
@@ -227,7 +227,9 @@ impl Tracking {
 
     /// The runs of these experiments that match, among those that this user may read. The newest come first by default.
     pub async fn search_runs(&self, experiments: &[ExperimentId], search: &Search) -> Result<Page<Arc<Run>>> {
-        let plan = Plan::new(search, &RUNS, &[])?;
+        let mut plan = Plan::new(search, &RUNS, &[])?;
+        self.add_stored_ids(&mut plan.filter).await?;
+
         let mut experiments = experiments.to_vec();
         experiments.sort();
         experiments.dedup();

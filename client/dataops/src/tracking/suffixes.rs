@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use weft_client::Flags;
 
+use super::imports::digits_of;
 use super::locations::{Reached, paths_of, url_path};
 use super::prefixes::Prefixes;
 use super::{ModelId, Roots, RunId, Tracking, deep_matches};
@@ -162,16 +163,14 @@ impl Tracking {
     async fn match_ids(&self, location: &str) -> Result<Vec<String>> {
         let mut found = Vec::new();
         for part in location.split('/') {
-            let (experiment, path) = match (part.parse::<RunId>(), part.parse::<ModelId>()) {
-                (Ok(id), _) => (id.experiment(), self.run_path(id)),
-                (_, Ok(id)) => (id.experiment(), self.logged_model_path(id)),
-                _ => continue,
-            };
+            let Some(given) = digits_of(part) else { continue };
+            let id = self.stored_id(given).await?;
+            let path = if part.starts_with("m-") { self.logged_model_path(ModelId(id)) } else { self.run_path(id) };
 
             let is_uri = matches!(location.split_once(':'), Some(("runs" | "models" | "mlflow-artifacts", _)));
             match visible(self.fs.try_exists(&path).await.map_err(Error::from))? {
                 Some(true) => found.push(path),
-                Some(false) if is_uri && experiment.0 < MAX_LIKELY_EXPERIMENT => {
+                Some(false) if is_uri && given.experiment().0 < MAX_LIKELY_EXPERIMENT => {
                     return Err(Error::Invalid(format!(
                         "the input {location} is not in {}, so its strict policies are unknown: name its directory",
                         self.roots.experiments

@@ -32,6 +32,8 @@ pub(crate) async fn show(
     let tracking = app.tracking(fs);
     let stored = tracking.stored_id(id.parse()?).await?;
     let run = Arc::new(tracking.run(stored).await?);
+    // MLflow's clients find the logged models of an imported run only by its former id.
+    let shown = tracking.former_ids([stored].into()).await?.remove(&stored).unwrap_or(stored);
     let experiment = tracking.experiment(run.id.experiment()).await?;
     let parent = match run.parent() {
         Some(parent) => tracking.run(parent).await.ok(),
@@ -61,7 +63,7 @@ pub(crate) async fn show(
             @if let Some(parent) = &parent { " / " (run_link(parent)) }
         }
         @if rights.may_write() && !experiment.is_deleted { (edit::forms(&user, &run)) }
-        div.halves { (overview(&run)) (models) }
+        div.halves { (overview(&run, shown)) (models) }
         (registration) (inherited)
         (description(&run.tags))
         div.halves {
@@ -81,12 +83,12 @@ fn is_key_id(text: &str) -> bool {
     text.strip_prefix("WEFT").is_some_and(|digits| digits.len() == 16 && u64::from_str_radix(digits, 16).is_ok())
 }
 
-fn overview(run: &Run) -> Markup {
+fn overview(run: &Run, id: RunId) -> Markup {
     html! {
         dl.card {
             dt { "Status" } dd { (status(run)) " " (duration(run)) }
             dt { "Started" } dd { (started(run)) " by " (run.user) }
-            dt { "Run ID" } dd { (copyable(&run.id.to_string())) }
+            dt { "Run ID" } dd { (copyable(&id.to_string())) }
             @if let Some(source) = run.tags.get("mlflow.source.name") { dt { "Source" } dd { (preview::cell(source)) } }
             @if let Some(commit) = run.tags.get("mlflow.source.git.commit") { dt { "Commit" } dd { code { (commit) } } }
             @if let Some(location) = &run.artifact_location { dt { "Artifacts" } dd { code { (location) } } }

@@ -20,9 +20,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("old_uri", metavar="OLD_URI", help="the old server's tracking URI")
     parser.add_argument("--json", action="store_true", help="print the result as one JSON object")
-    parser.add_argument("--allow-new-ids", action="store_true", help="go on if this user may not keep the old ids")
+    parser.add_argument("--allow-new-ids", action="store_true", help="go on if the old ids cannot be kept")
     parser.add_argument(
-        "--skip-version", action="append", default=[], metavar="NAME/NUMBER", help="leave out a registered version"
+        "--skip-version",
+        action="append",
+        default=[],
+        metavar="NAME/NUMBER",
+        help="leave out a version; reserve its number",
     )
     options = parser.parse_args(arguments)
 
@@ -65,6 +69,7 @@ def run(options: argparse.Namespace, report: Report) -> None:
     tracking.copy()
     registry.copy()
 
+    tracking.check_experiment_ids("skipped" if options.allow_new_ids else "different")
     tracking.compare()
     registry.compare()
 

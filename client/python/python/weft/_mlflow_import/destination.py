@@ -91,6 +91,14 @@ class Destination:
                 raise
             return None
 
+    def has_experiment(self, number: str) -> bool:
+        try:
+            return number.isdigit() and bool(self.find("experiments/get", "experiment", experiment_id=number))
+        except Refused as error:
+            if error.code != "PERMISSION_DENIED":
+                raise
+            return True
+
     def search(self, method: str, path: str, result: str, **fields: Any) -> Iterator[Any]:
         token = None
         while True:

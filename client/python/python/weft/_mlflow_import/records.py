@@ -15,7 +15,9 @@ STATE_TAG = "import.state"
 FILES_TAG = "import.files"
 LAST_TAG = "import.last"
 PLACEHOLDER_TAG = "import.placeholder"
-OWN_TAGS = {ID_TAG, SERVER_TAG, STATE_TAG, FILES_TAG, LAST_TAG, "import.complete", "weft.warning"}
+# Hashes of the keys of an experiment's imported tags, which tell them from its own.
+KEYS_TAG = "import.keys"
+OWN_TAGS = {ID_TAG, KEYS_TAG, SERVER_TAG, STATE_TAG, FILES_TAG, LAST_TAG, "import.complete", "weft.warning"}
 PARENT_TAG = "mlflow.parentRunId"
 
 Record = dict[str, Any]

@@ -139,6 +139,8 @@ class Registry:
                 with self.report.attempt(what):
                     self.update_version(name, number, copies[number])
 
+        if not is_blocked:
+            self.reserve_highest(name, numbers, max([last, *copies]), copies)
         if max(copies, default=0) > last:
             self.new.call("POST", "registered-models/set-tag", name=name, key=LAST_TAG, value=max(copies))
         for number, copy in copies.items():
@@ -155,28 +157,57 @@ class Registry:
         # The same server may have another address.
         return bool(self.old_version(copy["name"], copy["version"])["created"] == copy["creation_timestamp"])
 
-    def create_version(self, name: str, number: int, last: int, copies: dict[int, Any]) -> None:
-        def register(expected: int, **fields: Any) -> None:
-            key = f"{expected} {fields['source']}"
-            copy = self.new.create("model-versions/create", key, name=name, **fields)["model_version"]
-            if int(copy["version"]) != expected:
-                self.new.call("DELETE", "model-versions/delete", name=name, version=copy["version"])
-                raise ValueError(f"Weft has used the number {expected} before: rename the old model")
-            copies[expected] = copy
+    def register(self, name: str, expected: int, copies: dict[int, Any], **fields: Any) -> None:
+        key = f"{expected} {fields['source']}"
+        copy = self.new.create("model-versions/create", key, name=name, **fields)["model_version"]
+        if int(copy["version"]) != expected:
+            self.new.call("DELETE", "model-versions/delete", name=name, version=copy["version"])
+            raise ValueError(f"Weft has used the number {expected} before: rename the old model")
+        copies[expected] = copy
 
+    def reserve(self, name: str, numbers: range, copies: dict[int, Any]) -> None:
+        for gap in numbers:
+            self.register(name, gap, copies, source=self.placeholder(), tags=pairs({PLACEHOLDER_TAG: str(gap)}))
+
+    def reserve_highest(self, name: str, numbers: list[int], last: int, copies: dict[int, Any]) -> None:
+        """A URI of a version that is left out must never load a later model."""
+        named = (each.rpartition("/") for each in self.skipped)
+        highest = max((int(number) for model, _, number in named if model == name), default=0)
+        self.reserve(name, range(last + 1, highest + 1), copies)
+
+        # MLflow's API hides deleted versions. Their only trace is the time of the model's last change.
+        top = max(numbers, default=0)
+        model = self.client.get_registered_model(name)
+        newest = self.client.get_model_version(name, str(top)) if top else model
+        if max(highest, last) <= top and (model.last_updated_timestamp or 0) > (newest.creation_timestamp or 0):
+            why = f"Weft would use their numbers again: reserve the highest with --skip-version {name}/NUMBER"
+            self.report.add("skipped", f"any deleted versions of {name} above {top}", why)
+
+    def create_version(self, name: str, number: int, last: int, copies: dict[int, Any]) -> None:
         version = self.old_version(name, number)
         uri, files = self.old_files(name, number)
         if number <= last:
             raise ValueError("Weft has used its number: delete the model there, and import again")
 
-        source = self.source_of(f"{name}/{number}", uri, files)
-        for gap in range(last + 1, number):
-            register(gap, source=self.placeholder(), tags=pairs({PLACEHOLDER_TAG: str(gap)}))
+        old = self.client.get_model_version(name, str(number))
+        run = self.run_of(old)
+        self.tracking.check_inputs(run)
+        source = self.source_of(f"{name}/{number}", uri, files, run)
+        self.reserve(name, range(last + 1, number), copies)
 
         fields = {field: version[field] for field in ("description", "run_id", "run_link")}
-        model_id = self.tracking.new_id(self.client.get_model_version(name, str(number)).model_id)
+        fields["model_id"] = self.tracking.new_id(old.model_id)
         tags = pairs(version["tags"] | self.tracking.marks(f"{name}/{number}"))
-        register(number, source=source, model_id=model_id, tags=tags, import_time=version["created"], **fields)
+        self.register(name, number, copies, source=source, tags=tags, import_time=version["created"], **fields)
+
+    def run_of(self, version: Any) -> str | None:
+        """The old id of the run that made a version's files, if that is listed."""
+        listing = self.tracking.listing
+        for part in [*version.source.split("/"), version.run_id]:
+            run: str = self.client.get_logged_model(part).source_run_id if part in listing.models else part
+            if run in listing.runs or run in listing.deleted_runs:
+                return run
+        return None
 
     def update_version(self, name: str, number: int, copy: Any) -> None:
         version = self.old_version(name, number)
@@ -187,7 +218,7 @@ class Registry:
             post("model-versions/set-tag", key=STATE_TAG, value=digest(version))
             self.report.copied(f"version {name}/{number}")
 
-    def source_of(self, label: str, uri: str, files: Files) -> str:
+    def source_of(self, label: str, uri: str, files: Files, run: str | None) -> str:
         """Where Weft has exactly these files. If no copied run or logged model has them, they get their own run."""
         hashes = files.hashes()
         top = uri
@@ -199,6 +230,8 @@ class Registry:
                 return source
 
         info = self.own_run(label, digest([label, hashes]))
+        if run:
+            self.tracking.log_inputs(run, info["run_id"])
         self.tracking.copy_files(files, f"{info['artifact_uri']}/model")
         return f"runs:/{info['run_id']}/model"
 

@@ -9,8 +9,8 @@ from mlflow.entities import ViewType
 
 from . import records
 from .destination import Destination
-from .records import FILES_TAG, ID_TAG, SERVER_TAG, STATE_TAG, Record, as_json, digest, pairs, values
-from .report import Fatal, Report
+from .records import FILES_TAG, ID_TAG, KEYS_TAG, SERVER_TAG, STATE_TAG, Record, as_json, digest, pairs, values
+from .report import Fatal, Outcome, Report
 from .source import Files, Source, pages
 
 # A request holds 4 MiB.
@@ -60,6 +60,8 @@ class Tracking:
         self.earlier: set[str] = set()
         # By the old URI of a run's or logged model's files: Weft's URI to register, and that to read.
         self.locations: dict[str, tuple[str, str]] = {}
+        # The old ids of the runs whose inputs Weft has not accepted yet.
+        self.waiting: set[str] = set()
 
         self.known_experiments = {}
         for each in new.search("POST", "experiments/search", "experiments", view_type="ALL"):
@@ -78,24 +80,27 @@ class Tracking:
             self.report.add("skipped", f"experiment {each.name}", "it is deleted")
         self.report.each("copying", "experiment", listing.experiments, self.copy_experiment)
 
-        # Runs and logged models refer to each other, also across experiments, so all get their ids first. A run's
-        # inputs come before its models' files, which inherit their policies.
+        # Runs and logged models refer to each other, also across experiments, so all get their ids first. All
+        # inputs come before any files, which inherit their policies.
         self.report.each("creating", "run", listing.runs, self.create_run)
         self.report.each("creating", "logged model", listing.models, self.create_model)
-        self.report.each("copying", "run", [each for each in listing.runs if each in self.ids], self.fill_run)
+        runs = [each for each in listing.runs if each in self.ids]
+        self.waiting = set(listing.runs)
+        self.report.each("copying the inputs of", "run", runs, self.copy_inputs)
+        self.report.each("copying", "run", [each for each in runs if each not in self.waiting], self.fill_run)
         models = [each for each in listing.models if each in self.ids]
         self.report.each("copying", "logged model", models, self.fill_model)
         self.report.each("skipping", "deleted run", listing.deleted_runs, self.skip_run)
 
-    def experiment_named(self, name: str, created: int | None = None) -> Any:
+    def experiment_named(self, name: str, created: int | None = None, old_id: str | None = None) -> Any:
         find = partial(self.new.find, "experiments/get-by-name", "experiment", experiment_name=name)
         if not find():
-            self.new.create("experiments/create", name=name, import_time=created)
+            self.new.create("experiments/create", name=name, import_time=created, import_id=old_id)
         return find()
 
     def copy_experiment(self, old_id: str) -> None:
         old = self.listing.experiments[old_id]
-        copy = self.known_experiments.get(old_id) or self.experiment_named(old.name, old.creation_time)
+        copy = self.known_experiments.get(old_id) or self.experiment_named(old.name, old.creation_time, old_id)
         new_id = copy["experiment_id"]
         for run in self.new.search("POST", "runs/search", "runs", experiment_ids=[new_id], run_view_type="ALL"):
             self.remember(run["info"]["run_id"], values(run["data"]), run["info"]["lifecycle_stage"] == "active")
@@ -105,11 +110,29 @@ class Tracking:
 
         # The default experiment often belongs to another user, and needs no change.
         state = digest([old.name, old.tags])
-        if values(copy).get(STATE_TAG) != state and (old.tags or new_id != "0"):
+        if values(copy).get(STATE_TAG) != state and (old.tags or new_id != "0" or STATE_TAG in values(copy)):
             self.new.call("POST", "experiments/update", experiment_id=new_id, new_name=old.name)
-            for tag in pairs(records.tags(as_json(old)) | self.marks(old_id) | {STATE_TAG: state}):
+            for key in records.tags(copy).keys() - old.tags.keys():
+                if old_id in self.known_experiments and digest(key)[:8] in values(copy).get(KEYS_TAG, "").split():
+                    self.new.call("POST", "experiments/delete-experiment-tag", experiment_id=new_id, key=key)
+
+            keys = {KEYS_TAG: " ".join(digest(key)[:8] for key in old.tags)}
+            for tag in pairs(keys | self.marks(old_id) | records.tags(as_json(old)) | {STATE_TAG: state}):
                 self.new.call("POST", "experiments/set-experiment-tag", experiment_id=new_id, **tag)
             self.report.copied(f"experiment {old.name}")
+
+    def check_experiment_ids(self, clash: Outcome) -> None:
+        for old_id, new_id in self.experiments.items():
+            if old_id == new_id:
+                continue
+
+            what = f"the id {old_id} of experiment {self.listing.experiments[old_id].name}"
+            remedy = f"give its jobs the id {new_id}"
+            with self.report.attempt(what):
+                if self.new.has_experiment(old_id):
+                    self.report.add(clash, what, f"another experiment has it: {remedy}, and use --allow-new-ids")
+                else:
+                    self.report.add("skipped", what, remedy)
 
     def remember(self, new_id: str, tags: dict[str, str], is_active: bool) -> None:
         old_id = tags.get(ID_TAG)
@@ -129,6 +152,7 @@ class Tracking:
         if experiment not in self.experiments:
             raise ValueError("its experiment was not copied")
         tags = pairs(labels | self.marks(old_id))
+        fields["import_id"] = old_id
         return self.new.create(path, old_id, experiment_id=self.experiments[experiment], tags=tags, **fields)
 
     def create_run(self, old_id: str) -> None:
@@ -150,6 +174,8 @@ class Tracking:
             model = self.old.client.get_logged_model(old_id)
             if model.source_run_id in self.listing.runs and model.source_run_id not in self.ids:
                 raise ValueError("its run was not copied")
+            if model.source_run_id in self.listing.deleted_runs:
+                self.report.add("skipped", f"any inherited policies of logged model {old_id}", "its run is deleted")
 
             fields = {"name": model.name, "model_type": model.model_type, "import_time": model.creation_timestamp}
             run = self.new_id(model.source_run_id)
@@ -170,10 +196,12 @@ class Tracking:
             return map(as_json, self.old.client.get_metric_history(old_id, key))
 
         run = self.old.client.get_run(old_id)
+        self.check_inputs(old_id)
         return records.run(as_json(run), history, self.new_id), run.info.artifact_uri
 
     def old_model(self, old_id: str) -> tuple[Record, str]:
         model = self.old.client.get_logged_model(old_id)
+        self.check_inputs(model.source_run_id)
         return records.logged_model(as_json(model), self.new_id), model.artifact_location
 
     def log(self, run: str, field: str, items: list[Any]) -> None:
@@ -196,6 +224,25 @@ class Tracking:
             raise OSError("; ".join(failures))
         return digest(hashes)
 
+    def copy_inputs(self, old_id: str) -> None:
+        self.log_inputs(old_id, self.ids[old_id])
+        self.waiting.remove(old_id)
+
+    def log_inputs(self, old_id: str, target: str) -> None:
+        run = records.run(as_json(self.old.client.get_run(old_id)), lambda _: [], self.new_id)
+        if not run["datasets"] and not run["inputs"]:
+            return
+
+        copy = records.run(self.new.call("GET", "runs/get", run_id=target)["run"], lambda _: [])
+        if any(each not in copy[field] for field in ("datasets", "inputs") for each in run[field]):
+            if copy["lifecycle_stage"] != "active":
+                self.new.call("POST", "runs/restore", run_id=target)
+            self.new.call("POST", "runs/log-inputs", run_id=target, datasets=run["datasets"], models=run["inputs"])
+
+    def check_inputs(self, old_run: str | None) -> None:
+        if old_run in self.waiting:
+            raise ValueError(f"the inputs of run {old_run} were not copied, so its policies are unknown")
+
     def fill_run(self, old_id: str) -> None:
         run, uri = self.old_run(old_id)
         copy = self.new.call("GET", "runs/get", run_id=run["id"])["run"]
@@ -216,9 +263,9 @@ class Tracking:
 
         if copy["info"]["lifecycle_stage"] != "active":
             post("restore")
-        post("log-inputs", datasets=run["datasets"], models=run["inputs"])
-        post("update", status=run["status"], end_time=run["end_time"])
         self.log(run["id"], "metrics", [point for points in run["metrics"].values() for point in points])
+        # The end of a run writes a checkpoint of its metrics, which speeds up searches.
+        post("update", status=run["status"], end_time=run["end_time"])
         self.log(run["id"], "params", pairs(run["params"]))
         post("outputs", models=run["outputs"])
 
