@@ -133,8 +133,8 @@ def test_runs_are_edited_deleted_and_restored(sign_in, mlflow):
 def test_a_model_among_many_artifacts_is_registered_by_its_path(sign_in, mlflow):
     experiment = mlflow.post("experiments/create", name="crowded")["experiment_id"]
     run = mlflow.run(experiment, "many", {}, [])
-    sh("mkdir -p many/artifacts/z; cd many/artifacts; touch $(seq 100); echo 1 >z/weights")
-    sh(f"weft put -r many/artifacts /experiments/{experiment}/runs/{run}/")
+    sh("mkdir -p crowded/artifacts/z; cd crowded/artifacts; touch $(seq 100); echo 1 >z/weights")
+    sh(f"weft put -r crowded/artifacts /experiments/{experiment}/runs/{run}/")
 
     page = sign_in("admin")
     page.goto(f"/runs/{run}")
