@@ -44,7 +44,10 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
             return Ok(redirect);
         }
 
-        let fields = Fields::of(call).await?.with_user(&key_id, &caller.name);
+        let mut fields = Fields::of(call).await?;
+        if call.argument("import").is_empty() {
+            fields = fields.with_user(&key_id, &caller.name);
+        }
         let searched = search_root(store, route, &fields).await?;
         let fields = imports::translate_request(store, fields).await?;
         let backdated = fields.integer("import_time")?.map(|time_ms| store.clone().with_import_time(time_ms));

@@ -35,6 +35,8 @@ class Destination:
         self.keeps_ids = False
         self.keeps_times = False
         self.session = requests.Session()
+        # The gateway then keeps an author's name that equals the key's id.
+        self.session.params = {"import": "true"}
         self.session.cert = settings.get("CLIENT_CERT_PATH")
         if settings.get("USERNAME"):
             self.session.auth = (settings["USERNAME"], settings.get("PASSWORD", ""))
