@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 
 use weft_client::fs::Fs;
-use weft_client::{Ino, Volume};
+use weft_client::{Flags, Ino, Volume};
 
 use super::suffixes::{Matching, Namesake, is_id, is_url, local_path, suffixes};
 use crate::error::{At, Result, visible};
@@ -78,6 +78,7 @@ async fn find(fs: &Fs, index: &NameIndex, location: &str) -> Result<Vec<DeepMatc
     // Without an id, the URIs of MLflow and the Hub begin above a ledger.
     let has_id = location.split('/').any(is_id);
     let may_begin_anywhere = local_path(location).is_some() || is_url(location) || has_id;
+    let commit = suffixes(location).into_iter().find(|suffix| ledger_of_commit(suffix).is_some());
 
     let mut found = Vec::new();
     for volume in &index.volumes {
@@ -85,7 +86,16 @@ async fn find(fs: &Fs, index: &NameIndex, location: &str) -> Result<Vec<DeepMatc
             continue;
         }
 
-        let patterns = patterns(location, index.hidden_volumes.contains(&volume.id()));
+        // No pattern stands for all versions of a ledger that is its volume's root.
+        let is_hidden = index.hidden_volumes.contains(&volume.id());
+        if is_hidden && let Some(commit) = &commit {
+            let root = visible(volume.getattr(fs.cred(), Ino::ROOT).await.at(&volume.info().name))?;
+            if root.is_some_and(|root| root.flags().has(Flags::LEDGER)) {
+                found.push(DeepMatch { volume: volume.clone(), ino: Ino::ROOT, length: components(commit).count() });
+            }
+        }
+
+        let patterns = patterns(location, is_hidden);
         for some in patterns.chunks(MAX_PATHS) {
             let paths: Vec<String> = some.iter().map(|pattern| pattern.path.clone()).collect();
             let matches = visible(volume.match_paths(fs.cred(), paths).await.at(&volume.info().name))?;
@@ -97,6 +107,12 @@ async fn find(fs: &Fs, index: &NameIndex, location: &str) -> Result<Vec<DeepMatc
 
     found.sort_by_key(|each| Reverse(each.length));
     Ok(found)
+}
+
+/// The ledger in `LEDGER@ID`, where the id is a commit's short one.
+fn ledger_of_commit(suffix: &str) -> Option<&str> {
+    let (ledger, at) = suffix.rsplit_once('@')?;
+    is_hashed_id(at).then_some(ledger)
 }
 
 /// A final slash makes a single name a directory's, which is cheaper to find.
@@ -112,8 +128,7 @@ fn patterns(location: &str, is_volume_hidden: bool) -> Vec<Pattern> {
             all.extend(ids.map(|id| Pattern { path: format!("{id}/"), length }));
         }
         // The servers know no commit ids, so a short one stands for all versions.
-        let commit = suffix.rsplit_once('@').filter(|(_, at)| is_hashed_id(at));
-        if let Some((ledger, _)) = commit {
+        if let Some(ledger) = ledger_of_commit(&suffix) {
             all.push(Pattern { path: format!("{ledger}/*/"), length });
             if is_volume_hidden {
                 let tails = ledger.match_indices('/').map(|(at, _)| format!("{}/*", &ledger[at..]));

@@ -222,6 +222,14 @@ impl Matching<'_> {
             ));
         }
 
+        // Inheriting the user's other policies here would restrict most results of data on a mount.
+        if local_path(self.location).is_some() && self.is_directory() {
+            origins.add_doubt(format!(
+                "the input {input} passes on only the policies of the data with that name: if it is a mount of other \
+                 data, {REMEDY}"
+            ));
+        }
+
         // A URL has its whole name, so after a complete search it is outside the cluster.
         if self.best == 0 && (!is_url(self.location) || has_unseen_prefixes) {
             origins.add_doubt(format!(
@@ -231,15 +239,19 @@ impl Matching<'_> {
         Ok(())
     }
 
-    fn may_be_any_directory(&self, has_unseen_prefixes: bool) -> bool {
+    fn is_directory(&self) -> bool {
         let names = fixed_names(self.input);
-        let whole = components(self.input).count();
-        let patterns = whole - names.len();
-        let is_directory = patterns > 0 || self.location.ends_with('/');
-        if !is_directory && names.last().is_some_and(|name| is_file_or_version(name)) {
+        let has_pattern = names.len() < components(self.input).count();
+        has_pattern || self.location.ends_with('/') || names.last().is_none_or(|name| !is_file_or_version(name))
+    }
+
+    fn may_be_any_directory(&self, has_unseen_prefixes: bool) -> bool {
+        if !self.is_directory() {
             return false;
         }
 
+        let whole = components(self.input).count();
+        let patterns = whole - fixed_names(self.input).len();
         if local_path(self.location).is_some() {
             // The name of a mount point says nothing about the directory that it shows.
             return self.best_governed <= patterns + 1;
