@@ -55,6 +55,7 @@ pub fn init<'a>(
         let setup = Setup::new(fs, group, tenant).await?;
 
         let mut warnings = Vec::new();
+        let mut denials = Vec::new();
         let mut paths = [const { String::new() }; VOLUMES.len()];
         for (path, (kind, mode)) in paths.iter_mut().zip(VOLUMES) {
             *path = Box::pin(setup.volume(kind, mode)).await?;
@@ -62,8 +63,17 @@ pub fn init<'a>(
             Box::pin(setup.admit_members(path)).await?;
 
             if !readers.is_empty() {
-                warnings.extend(Box::pin(sharing::share(&setup.fs, path, readers, Access::Read)).await?.warnings);
+                match Box::pin(sharing::share(&setup.fs, path, readers, Access::Read)).await {
+                    Ok(report) => warnings.extend(report.warnings),
+                    // A policy in one volume must not keep the readers out of the others.
+                    Err(error) if error.is_denied() => denials.push(error.to_string()),
+                    Err(error) => return Err(error),
+                }
             }
+        }
+        if !denials.is_empty() {
+            denials.extend(warnings);
+            return Err(Error::Denied(denials.join("\n")));
         }
 
         let [models, datasets, experiments, streams] = paths;

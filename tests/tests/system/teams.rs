@@ -71,4 +71,12 @@ fn colleagues_carry_on_and_teams_stay_apart() {
     ben.fails("weft ls /ads-models", "permission denied");
     ben.fails("weft mkdir /experiments/own", "permission denied");
     ben.fails("weft team init risk", "administrator");
+
+    // A policy that denies the administrator holds up only its own data.
+    let lawyer = user("lawyer", "--group legal");
+    admin
+        .run("weft policy create pii --read g:risk --write g:risk --approvers u:ben; weft policy attach pii /models/m");
+    assert!(lawyer.run("weft access request /models/m --reason audit 2>&1").contains("weft share"));
+    admin.fails("weft team init risk --readers g:legal", "(1 in all)");
+    assert_eq!(lawyer.run("weft cat /datasets/raw/f"), "1");
 }

@@ -6,7 +6,7 @@ use weft_core::access::{EXECUTE, Object, STICKY, Who, verdict};
 
 use super::grantee::{Resolver, Subject};
 use super::rights::{Acls, is_open_to_all, is_private};
-use super::tree::{Node, Sample, Walk};
+use super::tree::{Node, POLICY_HINT, Sample, Walk};
 use super::{Access, Grantee, Report, passage};
 use crate::error::{Error, Result};
 
@@ -64,7 +64,8 @@ impl Grant {
 
         if let Some(list) = walk.failures.describe("These entries are unchanged") {
             return Err(Error::Denied(format!(
-                "{path} is shared only in part: let an administrator, or the owners of the rest, repeat this. {list}"
+                "{path} is shared only in part: let an administrator, or the owners of the rest, repeat this. \
+                 {list}\n{POLICY_HINT}"
             )));
         }
         warnings.extend(left_out.describe("these are left out, and can be shared by their own paths"));

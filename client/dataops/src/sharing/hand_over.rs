@@ -15,7 +15,7 @@ use weft_core::ids::VolumeId;
 use super::Access;
 use super::grantee::{check_tenant, find_live_user, find_user, own_uid};
 use super::rights::{Acls, is_sealed};
-use super::tree::{Node, Walk};
+use super::tree::{Node, POLICY_HINT, Walk};
 use crate::error::{At, Error, Result};
 
 /// The result of [`hand_over`].
@@ -76,7 +76,8 @@ pub async fn hand_over(fs: &Fs, leaver: &str, successor: &str, paths: &[String],
     }
     if !failures.is_empty() {
         return Err(Error::Denied(format!(
-            "the hand-over covers only {} entries: remove these obstacles or name other paths, and repeat it. {}",
+            "the hand-over covers only {} entries: remove these obstacles or name other paths, and repeat it. \
+             {}\n{POLICY_HINT}",
             report.changed,
             failures.join("\n")
         )));

@@ -8,7 +8,7 @@ use weft_core::access::{Who, owns};
 
 use super::grantee::{Resolver, Subject};
 use super::rights::{Acls, is_private};
-use super::tree::{Node, Sample, Walk};
+use super::tree::{Node, POLICY_HINT, Sample, Walk};
 use super::{Grantee, Report, passage, show};
 use crate::error::{Error, Result};
 
@@ -69,7 +69,7 @@ async fn remove(fs: &Fs, top: &Node, mut subjects: Vec<Subject>) -> Result<Repor
     {
         // A nested volume can be reached by its name.
         if !is_closed || volumes.len() > 1 {
-            warnings.insert(0, format!("the share of {path} is removed only in part: {list}"));
+            warnings.insert(0, format!("the share of {path} is removed only in part: {list}\n{POLICY_HINT}"));
             return Err(Error::Denied(warnings.join("\n")));
         }
         warnings.push(format!("{path} is closed, but if it is shared again, {list}"));

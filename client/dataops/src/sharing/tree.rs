@@ -15,6 +15,10 @@ use super::rights::{Acls, is_sealed};
 use crate::error::{At, Error, Result};
 use crate::path::{canonicalize, normalize};
 
+/// Follows a list of entries that could not be changed.
+pub(super) const POLICY_HINT: &str =
+    "A policy binds administrators too: if `weft access explain PATH` names one, it must let you read and write";
+
 /// The most entries that a message names.
 const MAX_LISTED: usize = 20;
 /// How often a change of one inode is tried while others change it too.
@@ -99,10 +103,17 @@ impl Node {
 pub(super) struct Sample {
     count: usize,
     first: Vec<String>,
+    last: String,
 }
 
 impl Sample {
     pub(super) fn add(&mut self, item: String) {
+        // A closed directory fails twice: its change, and then its listing.
+        if item == self.last {
+            return;
+        }
+        self.last.clone_from(&item);
+
         self.count += 1;
         if self.first.len() < MAX_LISTED {
             self.first.push(item);

@@ -10,7 +10,7 @@ use weft_dataops::governance::inbox::{self, Item};
 use weft_dataops::governance::proposals::Proposal;
 use weft_dataops::governance::requests::{self, DEFAULT_GRANT, Request};
 
-use super::{safe, show, table};
+use super::{safe, show, table, warn};
 use crate::args::AccessCommand;
 use crate::failure::{Doing, Failure};
 
@@ -40,6 +40,15 @@ pub(crate) async fn run(fs: &Fs, command: AccessCommand, json: bool) -> Result<(
             let made = requests::create(fs, &path, &reason, duration.unwrap_or(DEFAULT_GRANT))
                 .await
                 .doing("request access")?;
+
+            // The request stands even if this check fails.
+            if let Ok(found) = Box::pin(access::explain(fs, &path, None, Right::Read)).await
+                && found.rules.iter().any(|rule| rule.policy.is_none() && !rule.allows)
+            {
+                warn(&[format!(
+                    "a grant does not override file permissions: also ask the owner for `weft share {path}`"
+                )]);
+            }
 
             // Almost always there is one.
             let mut first = json!(made[0]);
