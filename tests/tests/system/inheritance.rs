@@ -170,5 +170,5 @@ fn an_input_above_runs_inherits_and_an_ambiguous_one_is_refused() {
     ada.fails("weft model publish f /open --input s3://box", "its path in the cluster");
 
     admin.run("weft policy create other --read u:ada --write u:ada --strict");
-    assert!(ada.run("weft model publish f /m --input file:///gone/v/loans 2>&1").contains("a mount of other data"));
+    ada.fails("weft model publish f /m --input file:///gone/v/loans", "may be a mount point");
 }

@@ -67,7 +67,6 @@ pub(super) async fn add(fs: &Fs, origins: &mut Origins, index: &NameIndex, match
         matching.best = matching.best.max(length);
         if !holds_ledger {
             best = best.max(length);
-            matching.best_governed = matching.best_governed.max(length);
         }
     }
     Ok(())

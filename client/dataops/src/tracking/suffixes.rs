@@ -14,7 +14,6 @@ use super::locations::{Reached, paths_of, url_path};
 use super::prefixes::Prefixes;
 use super::{ModelId, Roots, RunId, Tracking, deep_matches};
 use crate::error::{Error, Result, visible};
-use crate::governance::inheritance::governing;
 use crate::governance::inputs::Origins;
 use crate::governance::name_index::NameIndex;
 use crate::path::{components, join};
@@ -39,8 +38,8 @@ pub(super) struct Matching<'a> {
     pub(super) input: &'a str,
     /// The length of the longest match so far.
     pub(super) best: usize,
-    /// The same among strictly governed data.
-    pub(super) best_governed: usize,
+    /// It ends with the whole path of a published version, or of something in one.
+    is_in_release: bool,
     pub(super) namesakes: Vec<Namesake>,
 }
 
@@ -98,8 +97,8 @@ impl Tracking {
 
         let whole = components(input).count();
         let best = resolved.as_ref().map_or(0, |known| known.length);
-        let best_governed = if self.is_governed(resolved.as_ref()).await? { best } else { 0 };
-        let mut matching = Matching { location, input, best, best_governed, namesakes: Vec::new() };
+        let is_in_release = is_local && self.is_in_release(resolved.as_ref()).await?;
+        let mut matching = Matching { location, input, best, is_in_release, namesakes: Vec::new() };
 
         let prefixes =
             if is_url(location) { Box::pin(Prefixes::load(&self.fs, &index)).await? } else { Prefixes::default() };
@@ -129,10 +128,6 @@ impl Tracking {
             }
 
             matching.best = matching.best.max(length);
-            if !inherited.is_empty() {
-                matching.best_governed = matching.best_governed.max(length);
-            }
-
             if is_local && length < matching.best {
                 for each in inherited {
                     matching.namesakes.push(Namesake { name: path.clone(), policy: each.policy });
@@ -153,10 +148,11 @@ impl Tracking {
         matching.report(origins, prefixes.is_partial)
     }
 
-    async fn is_governed(&self, resolved: Option<&Match>) -> Result<bool> {
-        let Some(known) = resolved else { return Ok(false) };
-        let found = visible(governing(&self.fs, &known.path).await)?;
-        Ok(found.is_some_and(|policies| !policies.strict.is_empty()))
+    /// One name alone may be that of a mount point.
+    async fn is_in_release(&self, resolved: Option<&Match>) -> Result<bool> {
+        let Some(known) = resolved.filter(|known| known.length > 1) else { return Ok(false) };
+        let attr = visible(self.fs.metadata(&known.path).await.map_err(Error::from))?;
+        Ok(attr.is_some_and(|attr| attr.flags().has(Flags::SEALED)))
     }
 
     /// The runs and logged models whose ids are in a location. Refuses the URI of a missing one with a low number.
@@ -222,14 +218,6 @@ impl Matching<'_> {
             ));
         }
 
-        // Inheriting the user's other policies here would restrict most results of data on a mount.
-        if local_path(self.location).is_some() && self.is_directory() {
-            origins.add_doubt(format!(
-                "the input {input} passes on only the policies of the data with that name: if it is a mount of other \
-                 data, {REMEDY}"
-            ));
-        }
-
         // A URL has its whole name, so after a complete search it is outside the cluster.
         if self.best == 0 && (!is_url(self.location) || has_unseen_prefixes) {
             origins.add_doubt(format!(
@@ -250,13 +238,11 @@ impl Matching<'_> {
             return false;
         }
 
-        let whole = components(self.input).count();
-        let patterns = whole - fixed_names(self.input).len();
         if local_path(self.location).is_some() {
             // The name of a mount point says nothing about the directory that it shows.
-            return self.best_governed <= patterns + 1;
+            return !self.is_in_release;
         }
-        has_unseen_prefixes && self.location.starts_with("s3") && self.best < whole
+        has_unseen_prefixes && self.location.starts_with("s3") && self.best < components(self.input).count()
     }
 }
 
@@ -330,12 +316,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_needs_a_match_beyond_its_mount_point_or_a_complete_search() {
+    fn a_local_directory_is_ambiguous_and_a_prefix_needs_a_complete_search() {
         for (location, best, has_unseen_prefixes, expected) in [
             ("/mnt/data", 1, false, true),
             ("/mnt/data-1.2", 0, false, true),
             ("/mnt/data/*.csv", 2, false, true),
-            ("/mnt/v/data", 2, false, false),
+            ("/mnt/v/data", 2, false, true),
             ("/home/a.csv", 0, false, false),
             ("/data@1", 0, false, false),
             ("s3://lake/runs", 0, true, true),
@@ -344,7 +330,7 @@ mod tests {
             ("s3://lake/a.csv", 0, true, false),
         ] {
             let input = suffixes(location).remove(0);
-            let matching = Matching { location, input: &input, best, best_governed: best, namesakes: Vec::new() };
+            let matching = Matching { location, input: &input, best, is_in_release: false, namesakes: Vec::new() };
             assert_eq!(matching.may_be_any_directory(has_unseen_prefixes), expected, "{location}");
         }
     }
