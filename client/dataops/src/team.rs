@@ -108,11 +108,8 @@ impl Setup {
                 "a cluster without TLS has no groups: create one with `weft cluster init`".into(),
             ));
         };
-        if !user.is_admin() || client.effective_cred(&Cred::root())?.uid != 0 {
-            return Err(Error::Denied(
-                "this needs an administrator's credential that may act as root, such as that of `weft cluster init`"
-                    .into(),
-            ));
+        if !user.is_admin() || client.effective_cred(&Cred::administrator())?.uid != 0 {
+            return Err(Error::Denied("ask a cluster administrator, or a tenant's that may act as uid 0".into()));
         }
 
         let tenant = match tenants::number(client, tenant.unwrap_or("0")).await? {
@@ -127,7 +124,7 @@ impl Setup {
 
         // It checks the group's name and the feature level before any volume exists.
         client.govern(Change::ReserveGid { tenant: TenantId(tenant), group: group.into() }).await?;
-        Ok(Setup { fs: Fs::new(client.clone(), Cred::root()), group: group.into(), tenant, prefix })
+        Ok(Setup { fs: Fs::new(client.clone(), Cred::administrator()), group: group.into(), tenant, prefix })
     }
 
     /// The path of the team's volume of one kind, which is created if necessary. A new one is attached last,

@@ -32,7 +32,8 @@ fn colleagues_carry_on_and_teams_stay_apart() {
     admin.run("weft volume create models --no-junction");
     let risk = admin.json("weft team init risk --readers g:audit --json");
     assert_eq!([&risk["models"], &risk["experiments"]], ["/models", "/risk-experiments"]);
-    assert_eq!(admin.json("weft team init ads --json")["models"], "/ads-models");
+    admin.run("weft user add boss --role admin --uids 4321 --out boss");
+    assert_eq!(admin.json("WEFT_CREDENTIAL=boss weft team init ads --json")["models"], "/ads-models");
     assert_eq!(admin.json("weft team init chem --tenant lab --json")["models"], "/lab-chem-models");
 
     let user = |name: &str, options: &str| {
@@ -65,6 +66,17 @@ fn colleagues_carry_on_and_teams_stay_apart() {
     assert_eq!(admin.json("weft team init risk --json")["models"], "/models");
     assert_eq!(reader.run("weft cat /models/m/3/f"), "1");
     chemist.run("weft model publish tree /lab-chem-models/m; weft cat /experiments/f");
+
+    let ops = user("olga", "--group ops");
+    ben.run(
+        "weft share /models/begun --with g:ops; weft mkdir -p /risk-experiments/7 /risk-experiments/by-name
+        weft share /risk-experiments/7 --with g:ops",
+    );
+    let listed = ops.run("weft model list /models");
+    assert!(listed.contains("/models/begun") && !listed.contains("/models/m"), "{listed}");
+    assert!(!ops.run("weft cat /risk-experiments/by-name/absent 2>&1 || true").contains("permission denied"));
+    ben.run("weft share /risk-experiments/7 --with g:ops --remove");
+    ops.fails("weft cat /risk-experiments/absent", "permission denied");
 
     reader.fails("weft mkdir /models/own", "permission denied");
     chemist.fails("weft ls /models", "permission denied");

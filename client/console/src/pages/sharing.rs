@@ -6,6 +6,7 @@ use axum::http::Uri;
 use axum::response::Redirect;
 use maud::{Markup, html};
 use serde::Deserialize;
+use weft_client::Ino;
 use weft_client::fs::Fs;
 use weft_dataops::sharing::{self, Access, Grantee};
 
@@ -40,11 +41,15 @@ pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extens
     let found = sharing::show(&fs, &path).await?;
     let rights = rights::at(&fs, path.as_ref()).await?;
     let may_change = found.may_change && rights.is_mutable && rights.passes_policies;
-    let is_open_to_writes = fs.metadata(&path).await?.mode & 0o002 != 0;
+    let attr = fs.metadata(&path).await?;
+    let is_open_to_writes = attr.mode & 0o002 != 0;
+    let has_team = found.shares.iter().any(|share| share.write && share.with.starts_with("g:"));
+    let may_change_readers = has_team && rights.may_write() && !is_open_to_writes && attr.ino != Ino::ROOT;
 
-    let removal = |with: &str| {
+    let removal = |with: &str, write: bool| {
+        let may_remove = may_change || (may_change_readers && !write && with.starts_with("g:"));
         html! {
-            @if may_change && with.parse::<Grantee>().is_ok() { form method="post" {
+            @if may_remove && with.parse::<Grantee>().is_ok() { form method="post" {
                 (csrf(&user.session)) (hidden("with", with)) (hidden("access", "Nothing"))
                 button { "Remove" }
             } }
@@ -55,24 +60,26 @@ pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extens
         @for share in &found.shares { tr {
             th scope="row" { (share.with) }
             td { @if share.write { "read and write" } @else { "read" } }
-            td { (removal(share.with.as_str())) }
+            td { (removal(share.with.as_str(), share.write)) }
         } }
         @if found.public { tr {
             th scope="row" { "All other users" }
             td { @if is_open_to_writes { "read and write" } @else { "read" } }
-            td { (removal("others")) }
+            td { (removal("others", is_open_to_writes)) }
         } }
     };
 
+    let hint = if may_change { "g:GROUP or u:USER" } else { "g:GROUP" };
     let body = html! {
         p.crumbs { a href=(url("/files", &path)) { (path) } }
         (table(&["Group or user", "Access", ""], rows))
-        @if may_change {
+        @if may_change || may_change_readers {
             form.row method="post" {
                 (csrf(&user.session))
-                label { "Share with" input name="with" required placeholder="g:GROUP or u:USER"; }
+                label { "Share with" input name="with" required placeholder=(hint); }
                 label { "Access" select name="access" {
-                    option value="Read" { "read" } option value="Write" { "read and write" }
+                    option value="Read" { "read" }
+                    @if may_change { option value="Write" { "read and write" } }
                 } }
                 button.primary { "Share" }
             }

@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use weft_client::{Attr, Flags, Kind, Refusal, VolumeId};
+use weft_core::access::{EXECUTE, Who};
 
 use super::erase::permitted;
 use super::ledger::CONCURRENCY;
 use super::{Ledger, Release, Releases};
+use crate::catalog::Catalog;
 use crate::error::{At, Error, Result, optional};
 use crate::path;
 
@@ -64,7 +66,11 @@ impl Releases {
                 continue;
             }
 
-            for (dir, attr) in visible(self.subdirectories(&dir).await)?.unwrap_or_default() {
+            let below = match visible(self.subdirectories(&dir).await)? {
+                Some(below) => below,
+                None => Box::pin(self.behind_passage(&dir, &attr)).await?,
+            };
+            for (dir, attr) in below {
                 if attr.flags().holds_ledger() {
                     marked.push((dir, attr));
                 } else if attr.nlink > 2 && plain.len() < MAX_SEARCHED_DIRS {
@@ -83,6 +89,29 @@ impl Releases {
         for volume in client.volumes().await.at("/")?.iter().filter(|volume| volume.is_live()) {
             let holds = async { client.volume_by_id(volume.id).await?.holds_releases(self.fs.cred()).await };
             found.extend(visible(holds.await.at(&volume.name))?.filter(|holds| *holds).map(|_| volume.id));
+        }
+        Ok(found)
+    }
+
+    /// A share may lead through a directory that this user cannot list. The catalog then names its subdirectories.
+    async fn behind_passage(&self, dir: &str, attr: &Attr) -> Result<Vec<(String, Attr)>> {
+        let mut found = Vec::new();
+        let Some(acl) = &attr.acl else { return Ok(found) };
+        let gids = self.fs.client().effective_cred(self.fs.cred())?.gids;
+        if !gids.iter().any(|gid| acl.effective(Who::Group(*gid)) == Some(EXECUTE)) {
+            return Ok(found);
+        }
+
+        let prefix = path::join(dir, "");
+        let listed = Catalog::new(self.fs.clone()).paths().await?;
+        let children: HashSet<String> = listed
+            .iter()
+            .filter_map(|each| each.strip_prefix(&prefix)?.split('/').next())
+            .map(|name| path::join(dir, name))
+            .collect();
+        for child in children {
+            let attr = visible(self.fs.symlink_metadata(&child).await.map_err(Error::from))?;
+            found.extend(attr.filter(|attr| attr.kind == Kind::Directory).map(|attr| (child, attr)));
         }
         Ok(found)
     }

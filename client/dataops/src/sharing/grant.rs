@@ -110,8 +110,15 @@ impl Grant {
 
     /// Opens [passages](passage) in the directories above. Returns warnings of those, and of the remaining obstacles.
     async fn open_way(&self, fs: &Fs) -> Result<Vec<String>> {
+        let names = match self.top.path.parent() {
+            Some(parent) => Box::pin(passage::experiment_names(fs, parent)).await?,
+            None => None,
+        };
+        let mut way: Vec<_> = self.top.path.ancestors().skip(1).collect();
+        way.extend(names.as_ref().map(|names| names.path.as_path()));
+
         let mut found = Vec::new();
-        for dir in self.top.path.ancestors().skip(1) {
+        for dir in way {
             let attr = fs.metadata(dir).await?;
             for subject in &self.subjects {
                 // No inode has the id `u32::MAX`.

@@ -9,7 +9,8 @@ use weft_core::access::{EXECUTE, Who};
 
 use super::rights::Acls;
 use super::tree::Node;
-use crate::error::{Result, optional};
+use crate::error::{Error, Result, optional, visible};
+use crate::tracking::BY_NAME;
 
 /// Opens one, unless the caller may not, or it would expose other entries than the way to `shared`. A user gets none,
 /// because its entry would hide the rights of its groups.
@@ -25,10 +26,29 @@ pub(super) async fn open(fs: &Fs, dir: &Path, shared: &Path, who: Who) -> Result
     change_unless(fs, &node, &is_exposed, who, Some(EXECUTE)).await
 }
 
+/// The directory that names the experiments in `dir`. Clients reach a shared experiment through it.
+pub(super) async fn experiment_names(fs: &Fs, dir: &Path) -> Result<Option<Node>> {
+    let path = dir.join(BY_NAME);
+    let attr = visible(fs.symlink_metadata(&path).await.map_err(Error::from))?;
+    if attr.is_none_or(|attr| attr.kind != Kind::Directory) {
+        return Ok(None);
+    }
+    let inode = visible(fs.locate_fenced(&path).await.map_err(Error::from))?;
+    Ok(inode.map(|inode| Node { path, inode }))
+}
+
 /// Closes those above `unshared` that lead to no other share.
 pub(super) async fn close(fs: &Fs, unshared: &Path, who: Who) -> Result<()> {
     let is_shared = |_: &Path, attr: &Attr| Acls::of(attr).access.effective(who).is_some();
+    let needs_names = |path: &Path, attr: &Attr| !path.ends_with(BY_NAME) && is_shared(path, attr);
     for dir in unshared.ancestors().skip(1) {
+        if let Some(names) = Box::pin(experiment_names(fs, dir)).await?
+            && Acls::of(&names.inode.found).access.effective(who) == Some(EXECUTE)
+            && visible(has_entry(fs, dir, &needs_names).await)? == Some(false)
+        {
+            change_unless(fs, &names, &is_shared, who, None).await?;
+        }
+
         let node = Node { path: dir.into(), inode: fs.locate_fenced(dir).await? };
         let is_passage = Acls::of(&node.inode.found).access.effective(who) == Some(EXECUTE);
         if !is_passage || !change_unless(fs, &node, &is_shared, who, None).await? {

@@ -24,7 +24,7 @@ pub(super) const MODELS: &str = "models";
 /// Holds the markers of [`super::claim`].
 pub(super) const REQUESTS: &str = ".requests";
 const DOCUMENT: &str = "experiment.json";
-pub(super) const BY_NAME: &str = "by-name";
+pub(crate) const BY_NAME: &str = "by-name";
 const DEFAULT_NAME: &str = "Default";
 const MAX_TAG_CHARS: usize = 20_000;
 const MAX_LOCATION_CHARS: usize = 2048;
@@ -134,7 +134,10 @@ impl Tracking {
         let plan = Plan::new(search, &EXPERIMENTS, &[("creation_time", true), ("experiment_id", false)])?;
         let mut ids = vec![ExperimentId::DEFAULT];
         if let Some(entries) = visible(self.fs.read_dir(&self.roots.experiments).await.map_err(Error::from))? {
-            let entries: Vec<_> = entries.try_collect().await?;
+            let entries = match entries.try_collect::<Vec<_>>().await.map_err(Error::from) {
+                Err(error) if error.is_denied() => return Box::pin(self.search_named(&plan, search)).await,
+                entries => entries?,
+            };
             let numbers = entries.iter().filter_map(|entry| entry.name().to_string().parse().ok());
             ids.extend(numbers.filter(|id: &ExperimentId| *id != ExperimentId::DEFAULT));
         }
@@ -142,6 +145,20 @@ impl Tracking {
         let reads = stream::iter(ids).map(|id| async move { visible(self.experiment(id).await) });
         let all: Vec<_> = reads.buffer_unordered(CONCURRENCY).try_collect().await?;
         Ok(plan.select(all.into_iter().flatten().filter(|each| search.view.shows(each.is_deleted)).collect()))
+    }
+
+    /// For a user with whom only single experiments are shared.
+    async fn search_named(&self, plan: &Plan, search: &Search) -> Result<Page<Experiment>> {
+        let Some(names) = plan.filter.exact_names() else {
+            let remedy = "to find an experiment that is shared with you, use the filter name = 'NAME'";
+            return Err(Error::Denied(format!("{}: permission denied: {remedy}", self.roots.experiments)));
+        };
+
+        let mut found = Vec::new();
+        for name in names {
+            found.extend(visible(self.experiment_by_name(name).await)?);
+        }
+        Ok(plan.select(found.into_iter().filter(|each| search.view.shows(each.is_deleted)).collect()))
     }
 
     /// Gives an experiment another name.

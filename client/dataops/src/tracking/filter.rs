@@ -153,6 +153,16 @@ impl Filter {
         found
     }
 
+    /// The only names that can match, if the filter lists them.
+    pub(super) fn exact_names(&self) -> Option<&BTreeSet<String>> {
+        self.clauses.iter().find_map(|(key, test)| match test {
+            Test::In { values, is_negated: false } if key.entity == Entity::Attribute && key.name == "name" => {
+                Some(values)
+            }
+            _ => None,
+        })
+    }
+
     /// Whether an object can match, given one of its attributes. A search need not read those that cannot.
     pub(super) fn admits(&self, attribute: &str, text: &str) -> bool {
         let mut tests = self.clauses.iter().filter(|(key, _)| key.entity == Entity::Attribute && key.name == attribute);

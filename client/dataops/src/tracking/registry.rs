@@ -8,6 +8,7 @@ use std::str::FromStr;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
+use weft_client::Flags;
 
 use super::experiment::check_format;
 use super::filter::{Attribute, Entity, Filter, Key, PROMPT_TAG, Schema, Value};
@@ -404,7 +405,21 @@ impl Tracking {
             };
             let found = visible(self.models().find(&root).await)?.unwrap_or_default();
             let names = found.iter().filter_map(|each| each.path.strip_prefix(&join(&root, "")).map(model_name));
-            let names: Vec<String> = names.filter(|name| filter.admits("name", name)).collect();
+            let mut names: Vec<String> = names.filter(|name| filter.admits("name", name)).collect();
+
+            // A model that is shared by itself may be in no listing that this user can read.
+            if let Some(exact) = filter.exact_names() {
+                for name in exact {
+                    if !names.contains(name)
+                        && let Ok(path) = self.registered_path(name)
+                        && visible(self.fs.symlink_metadata(&path).await.map_err(Error::from))?
+                            .is_some_and(|attr| attr.flags().has(Flags::LEDGER))
+                        && visible(self.models().summary(&path).await)?.flatten().is_some()
+                    {
+                        names.push(name.clone());
+                    }
+                }
+            }
 
             let reads = stream::iter(names).map(|name| async move { visible(self.registered_model(&name).await) });
             let all: Vec<_> = reads.buffered(CONCURRENCY).try_collect().await?;
