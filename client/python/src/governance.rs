@@ -57,7 +57,10 @@ impl Governance {
     }
 
     fn sharing(&self, py: Python<'_>, path: &str) -> PyResult<String> {
-        self.0.run(py, async |fs| Ok(json(&sharing::show(fs, path).await?)))
+        self.0.run(py, async |fs| {
+            let fs = sharing::as_administrator(fs, path).await?;
+            Ok(json(&sharing::show(&fs, path).await?))
+        })
     }
 
     /// Returns warnings.
@@ -65,7 +68,8 @@ impl Governance {
         let access = if write { Access::Write } else { Access::Read };
         self.0.run(py, async |fs| {
             let with = [grantee.parse::<Grantee>()?];
-            Ok(sharing::share(fs, path, &with, access).await?.warnings)
+            let fs = sharing::as_administrator(fs, path).await?;
+            Ok(sharing::share(&fs, path, &with, access).await?.warnings)
         })
     }
 
@@ -73,7 +77,8 @@ impl Governance {
     fn unshare(&self, py: Python<'_>, path: &str, grantee: &str) -> PyResult<Vec<String>> {
         self.0.run(py, async |fs| {
             let with = [grantee.parse::<Grantee>()?];
-            Ok(sharing::unshare(fs, path, &with).await?.warnings)
+            let fs = sharing::as_administrator(fs, path).await?;
+            Ok(sharing::unshare(&fs, path, &with).await?.warnings)
         })
     }
 

@@ -92,4 +92,10 @@ async fn a_group_shares_a_model_and_takes_over_from_a_leaver() {
     assert_eq!(admin.json("weft user hand-over ada --to eve --json")["changed"], 0);
     eve.read("/v/all/m/1/f").await.unwrap();
     publish(&eve).await;
+
+    let chief = user(&cluster, &admin, "chief", "--role admin").await;
+    for (fs, may_change) in [(&chief, true), (&ops, false)] {
+        let fs = sharing::as_administrator(fs, "/risk").await.unwrap();
+        assert_eq!(sharing::show(&fs, "/risk").await.unwrap().may_change, may_change);
+    }
 }

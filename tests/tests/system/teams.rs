@@ -91,4 +91,10 @@ fn colleagues_carry_on_and_teams_stay_apart() {
     assert!(lawyer.run("weft access request /models/m --reason audit 2>&1").contains("weft share"));
     admin.fails("weft team init risk --readers g:legal", "(1 in all)");
     assert_eq!(lawyer.run("weft cat /datasets/raw/f"), "1");
+
+    ben.run("weft user add nightly --service-of risk --out nightly");
+    let moved = admin.run("weft user set ben --group ops 2>&1");
+    assert!(moved.contains("nightly") && moved.contains("hand-over"), "{moved}");
+    assert!(admin.run("weft user hand-over ben --to olga /datasets 2>&1").contains("cannot reach"));
+    assert!(admin.run("weft snapshot create streams@s; weft snapshot rollback streams@s 2>&1").contains("shares"));
 }

@@ -278,6 +278,9 @@ async fn report_swap(client: &Client, promoted: &Promoted, before: &str, json: b
         return output::json(&SwapJson { now: known(now).await?, before: known(before).await? });
     }
 
+    if client.is_authenticated() {
+        output::note("owners and shares are those of the new contents: repeat later hand-overs and changes of shares");
+    }
     output::line(format!("{now} now has the new contents; its previous contents are in volume {before}"))?;
     output::line(format!("to undo: weft volume promote {before} --as {now}"))
 }

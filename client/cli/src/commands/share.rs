@@ -1,7 +1,7 @@
 //! `weft share` and `weft user hand-over`.
 
+use weft_client::Cred;
 use weft_client::fs::Fs;
-use weft_client::{Cred, Whoami};
 use weft_dataops::sharing::{self, Access};
 
 use crate::args::{ConnectArgs, HandOverArgs, ShareArgs};
@@ -11,7 +11,8 @@ use crate::output;
 
 /// Shows or changes the shares of a path.
 pub(crate) async fn run(to: &ConnectArgs, args: ShareArgs) -> Result<(), Failure> {
-    let fs = as_administrator(connect_fs(to).await?, &args.path).await?;
+    let fs = connect_fs(to).await?;
+    let fs = sharing::as_administrator(&fs, &args.path).await.doing("look up the current user")?;
     let done = if args.with.is_empty() { show(&fs, &args).await } else { change(&fs, &args).await };
 
     // A partial change is written back too.
@@ -34,24 +35,6 @@ pub(super) async fn hand_over(to: &ConnectArgs, args: HandOverArgs, json: bool) 
     report.paths.iter().try_for_each(output::line)?;
     let verb = if args.dry_run { "would hand" } else { "handed" };
     output::line(format!("{verb} over {} entries to {}", report.changed, args.to))
-}
-
-/// An administrator acts as root where its credential allows that, and so reaches the files of all owners.
-async fn as_administrator(fs: Fs, path: &str) -> Result<Fs, Failure> {
-    if !fs.client().is_authenticated() {
-        return Ok(fs);
-    }
-    let Whoami::User(user) = fs.client().whoami().await.doing("look up the current user")? else { return Ok(fs) };
-    let may_be_root = user.is_cluster_admin() || (user.is_admin() && user.uids.contains(0));
-    if !may_be_root {
-        return Ok(fs);
-    }
-
-    // A tenant's root is `nobody` outside its volumes.
-    let root = Fs::new(fs.client().clone(), Cred::administrator());
-    let found = root.locate(path.trim_start_matches("weft:")).await;
-    let is_root = user.is_cluster_admin() || found.is_ok_and(|found| found.volume.info().tenant == user.tenant);
-    Ok(if is_root { root } else { fs })
 }
 
 async fn show(fs: &Fs, args: &ShareArgs) -> Result<(), Failure> {

@@ -210,7 +210,14 @@ async fn set(
 ) -> Result<(), Failure> {
     let client = connect(to).await?;
     let doing = format!("change user {name}");
+    let warnings = match &groups {
+        Some(groups) => Box::pin(leaving_warnings(&client, &name, groups)).await,
+        None => Ok(Vec::new()),
+    };
     client.govern(Change::SetUser { name: name.clone(), groups, roles }).await.doing(&doing)?;
+    for warning in warnings.doing(format!("list the remaining access of {name}, whose groups have changed"))? {
+        output::warning(&Failure::new(warning));
+    }
 
     let users = client.users().await.doing(&doing)?;
     for user in users.iter().filter(|user| user.principal.name == name && !user.revoked).map(UserJson::from) {
@@ -222,6 +229,32 @@ async fn set(
         }
     }
     close(&client).await
+}
+
+/// What a user keeps of the groups that are not among its new `groups`.
+async fn leaving_warnings(client: &Client, name: &str, groups: &[String]) -> weft_client::Result<Vec<String>> {
+    let users = client.users().await?;
+    let Some(user) = users.iter().find(|user| user.principal.name == name && !user.revoked) else {
+        return Ok(Vec::new());
+    };
+    let mut left = user.principal.groups.clone();
+    left.retain(|group| !groups.contains(group));
+    if left.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let mut remaining = RemainingAccess::default();
+    for other in users.iter().filter(|other| !other.revoked).map(|other| &other.principal) {
+        let is_in_left_group = other.groups.iter().any(|group| left.contains(group));
+        if other.is_service() && other.tenant == user.principal.tenant && is_in_left_group {
+            remaining.service_users.push(other.name.clone());
+        }
+    }
+
+    let mut warnings = remaining.warnings(name);
+    warnings
+        .push(format!("{name} still owns what they created: `weft user hand-over {name} --to USER PATH` ends that"));
+    Ok(warnings)
 }
 
 async fn renew(

@@ -38,6 +38,7 @@ pub(super) fn link(fs: &Fs, path: &str) -> Markup {
 
 pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extension<Fs>, uri: Uri) -> Result {
     let path = text_path_of(&uri);
+    let fs = sharing::as_administrator(&fs, &path).await?;
     let found = sharing::show(&fs, &path).await?;
     let rights = rights::at(&fs, path.as_ref()).await?;
     let may_change = found.may_change && rights.is_mutable && rights.passes_policies;
@@ -103,6 +104,7 @@ pub(crate) async fn change(
 
 async fn apply(fs: Fs, path: String, form: Change) -> weft_dataops::Result<String> {
     let with = [form.with.trim().parse::<Grantee>()?];
+    let fs = sharing::as_administrator(&fs, &path).await?;
     let report = match form.access {
         Wanted::Read => sharing::share(&fs, &path, &with, Access::Read).await?,
         Wanted::Write => sharing::share(&fs, &path, &with, Access::Write).await?,

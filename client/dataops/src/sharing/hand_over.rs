@@ -3,20 +3,21 @@
 //! A sealed version keeps its owner, which identifies its pins. The successor gets the right to read it.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use serde::Serialize;
 use weft_client::fs::Fs;
 use weft_client::governance::{Change, TenantId};
-use weft_client::{Attr, Kind, SetAttr};
-use weft_core::access::Who;
+use weft_client::{Attr, Cred, Kind, SetAttr};
 use weft_core::access::principal::OWN_UIDS;
+use weft_core::access::{EXECUTE, Object, Who, verdict};
 use weft_core::ids::VolumeId;
 
 use super::Access;
 use super::grantee::{check_tenant, find_live_user, find_user, own_uid};
 use super::rights::{Acls, is_sealed};
 use super::tree::{Node, POLICY_HINT, Walk};
-use crate::error::{At, Error, Result};
+use crate::error::{At, Error, Result, visible};
 
 /// The result of [`hand_over`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -67,6 +68,11 @@ pub async fn hand_over(fs: &Fs, leaver: &str, successor: &str, paths: &[String],
         }
         failures.extend(Box::pin(transfer.tree(top, &mut report, &mut visited)).await?);
     }
+
+    // No inode has the gid `u32::MAX`.
+    let cred = Cred { uid: transfer.to, gid: u32::MAX, gids: new.gids.clone(), ..Cred::default() };
+    report.warnings = Box::pin(obstacles(fs, &report.paths, successor, &cred)).await?;
+
     if is_everywhere {
         for volume in fs.client().volumes().await? {
             if volume.is_live() && !visited.contains(&volume.id) {
@@ -87,6 +93,24 @@ pub async fn hand_over(fs: &Fs, leaver: &str, successor: &str, paths: &[String],
         report.warnings.push(format!("{leaver} keeps its groups and shares until `weft user revoke {leaver}`"));
     }
     Ok(report)
+}
+
+/// Warns of the directories above `paths` that the successor cannot pass.
+async fn obstacles(fs: &Fs, paths: &[String], successor: &str, cred: &Cred) -> Result<Vec<String>> {
+    let mut dirs = BTreeSet::new();
+    for path in paths {
+        dirs.extend(Path::new(path).ancestors().skip(1));
+    }
+
+    let mut warnings = Vec::new();
+    for dir in dirs {
+        let attr = visible(fs.metadata(dir).await.map_err(Error::from))?;
+        if attr.is_some_and(|attr| !verdict(cred, Object::from(&attr), EXECUTE).is_allowed()) {
+            let dir = dir.display();
+            warnings.push(format!("{successor} cannot reach the files in {dir}: `weft share {dir}` shows who can"));
+        }
+    }
+    Ok(warnings)
 }
 
 struct Transfer<'a> {

@@ -2,6 +2,7 @@
 //!
 //! A change goes on after an entry that it cannot change, and then fails with a list of those. It can be repeated.
 
+mod administrator;
 mod grant;
 mod grantee;
 mod hand_over;
@@ -11,6 +12,7 @@ mod rights;
 mod show;
 mod tree;
 
+pub use administrator::as_administrator;
 pub use grant::share;
 pub use grantee::Grantee;
 pub use hand_over::{HandOver, hand_over};
