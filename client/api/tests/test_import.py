@@ -13,6 +13,7 @@ from subprocess import PIPE
 import mlflow
 from conftest import read, unique
 from mlflow.entities import Dataset, DatasetInput, InputTag, LoggedModelOutput, Metric
+from mlflow.store.artifact.artifact_repository_registry import get_artifact_repository
 
 COMMAND = [sys.executable, Path(__file__).parents[1] / "examples/import_mlflow.py"]
 
@@ -162,6 +163,37 @@ def test_later_changes_are_copied_and_differences_are_reported(stock, ours):
     ours.use().set_registered_model_alias(name, "champion", "3")
     assert imported("--skip-version", f"{name}/1") == {f"model {name}"}
     assert ours.use().get_registered_model(name).aliases == {"champion": "3"}
+
+
+def test_work_in_weft_survives_another_import(stock, ours, tmp_path):
+    def imported():
+        done = subprocess.run([*COMMAND, stock.uri, "--json"], env=os.environ | ours.env, stdout=PIPE)
+        return [each["object"] for each in json.loads(done.stdout)["failed"] if name in each["object"]]
+
+    name = unique()
+    old = stock.use()
+    experiment = old.create_experiment(name)
+    run = old.create_run(experiment).info.run_id
+    old.log_text(run, "old", "note")
+    (tmp_path / "weights").write_text("logged")
+    old.log_model_artifacts(old.create_logged_model(experiment, "model", run).model_id, tmp_path)
+    old.create_registered_model(name)
+    for alias in "champion", "2024-q1":
+        old.set_registered_model_alias(name, alias, old.create_model_version(name, f"runs:/{run}/model", run).version)
+    assert imported() == [f"alias {name}@2024-q1"]
+
+    old.log_text(run, "late", "log")
+    new = ours.use()
+    new.set_registered_model_alias(name, "champion", "2")
+    # `log_text` remembers the old location of this run's files.
+    uri = new.get_run(run).info.artifact_uri
+    (tmp_path / "note").write_text("new")
+    get_artifact_repository(uri).log_artifact(tmp_path / "note")
+
+    assert imported() == [f"alias {name}@2024-q1"]
+    assert new.get_registered_model(name).aliases == {"champion": "2"}
+    assert files(uri) == {"note": "new", "log": "late"}
+    assert files(new.get_model_version_download_uri(name, "1")) == {"weights": "logged"}
 
 
 def test_the_old_server_does_not_get_the_key(ours):

@@ -12,6 +12,7 @@ ID_TAG = "import.id"
 SERVER_TAG = "import.server"
 # A hash of the old object. It is set last, and the copy is written again only if the old object changes.
 STATE_TAG = "import.state"
+# A hash of the old files, and then one of the copy's if an import has left others there.
 FILES_TAG = "import.files"
 LAST_TAG = "import.last"
 PLACEHOLDER_TAG = "import.placeholder"

@@ -52,7 +52,7 @@ class Registry:
 
     def old_files(self, name: str, number: int) -> tuple[str, Files]:
         try:
-            uri = self.client.get_model_version_download_uri(name, str(number))
+            uri = self.tracking.old.resolve(self.client.get_model_version_download_uri(name, str(number)))
             files = Files.of_version(uri)
         except MlflowException as error:
             if error.error_code != "RESOURCE_DOES_NOT_EXIST":
@@ -80,23 +80,29 @@ class Registry:
             copy = reply["registered_model"]
 
         ours = self.copy_versions(name, int(values(copy).get(LAST_TAG, 0)))
-        if values(copy).get(STATE_TAG) == digest(model):
+        # The aliases that failed follow the hash. Only they are tried again, so that changes in Weft stay.
+        state, *waiting = values(copy).get(STATE_TAG, "").split(" ")
+        if state != digest(model):
+            self.describe("registered-models", model, copy, name=name)
+            present = records.registered_model(copy)["aliases"]
+            for alias in present.keys() - model["aliases"].keys():
+                if int(present[alias]) in ours:
+                    self.new.call("DELETE", "registered-models/alias", name=name, alias=alias)
+            waiting = [alias for alias, number in model["aliases"].items() if present.get(alias) != number]
+        elif not waiting:
             return
 
-        failures = len(self.report.problems["failed"])
-        self.describe("registered-models", model, copy, name=name)
-        present = records.registered_model(copy)["aliases"]
-        for alias in present.keys() - model["aliases"].keys():
-            if int(present[alias]) in ours:
-                self.new.call("DELETE", "registered-models/alias", name=name, alias=alias)
-        for alias, number in sorted(model["aliases"].items() - present.items()):
+        for alias in sorted(waiting):
             with self.report.attempt(f"alias {name}@{alias}"):
+                number = model["aliases"][alias]
                 if int(number) not in ours:
                     raise ValueError(f"version {number} was not copied")
                 self.new.call("POST", "registered-models/alias", name=name, alias=alias, version=number)
+                waiting.remove(alias)
 
-        if len(self.report.problems["failed"]) == failures:
-            self.new.call("POST", "registered-models/set-tag", name=name, key=STATE_TAG, value=digest(model))
+        state = " ".join([digest(model), *waiting])
+        self.new.call("POST", "registered-models/set-tag", name=name, key=STATE_TAG, value=state)
+        if not waiting:
             self.report.copied(f"model {name}")
 
     def describe(self, kind: str, wanted: Record, copy: Any, **which: Any) -> None:
@@ -187,7 +193,7 @@ class Registry:
         version = self.old_version(name, number)
         uri, files = self.old_files(name, number)
         if number <= last:
-            raise ValueError("Weft has used its number: delete the model there, and import again")
+            raise ValueError("Weft has retired it, or has passed its number")
 
         old = self.client.get_model_version(name, str(number))
         run = self.run_of(old)

@@ -2,6 +2,7 @@
 
 import hashlib
 import posixpath
+import re
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -41,14 +42,25 @@ class Source:
         self.client = mlflow.MlflowClient()
         self.label = digest(address)
 
-    def logged_models(self, experiment: str) -> list[Any]:
+    def logged_models(self, experiment: str, query: str | None = None) -> list[Any]:
         try:
-            return list(pages(self.client.search_logged_models, [experiment]))
+            return list(pages(self.client.search_logged_models, [experiment], query))
         except MlflowException as error:
             # MLflow 2's server has none.
             if error.error_code != "ENDPOINT_NOT_FOUND":
                 raise
             return []
+
+    def resolve(self, uri: str) -> str:
+        """If the run has no such files, `runs:/RUN/NAME` means its newest logged model of that name."""
+        if match := re.fullmatch(r"runs:/(\w+)/([^/]+)(.*)", uri.rstrip("/")):
+            run, name, rest = match.groups()
+            info = self.client.get_run(run).info
+            if not get_artifact_repository(info.artifact_uri).list_artifacts(name):
+                for model in self.logged_models(info.experiment_id, f"source_run_id = '{run}'"):
+                    if model.name == name:
+                        return f"{model.artifact_location}{rest}"
+        return uri
 
 
 class Files:

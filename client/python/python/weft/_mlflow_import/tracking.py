@@ -1,6 +1,6 @@
 """Experiments, runs and logged models. Every step may be repeated: equal points, parameters and inputs count once."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 from urllib.parse import quote
@@ -15,6 +15,8 @@ from .source import Files, Source, pages
 
 # A request holds 4 MiB.
 BATCHES = {"metrics": 1000, "params": 40, "tags": 40}
+# Stands in for the hashes while files are replaced, so that an interruption does not look like a change in Weft.
+COPYING = "copying"
 
 
 class Listing:
@@ -208,8 +210,8 @@ class Tracking:
         for start in range(0, len(items), BATCHES[field]):
             self.new.call("POST", "runs/log-batch", run_id=run, **{field: items[start : start + BATCHES[field]]})
 
-    def copy_files(self, files: Files, uri: str) -> str:
-        """Copies all that it can, and returns a hash of them."""
+    def copy_files(self, files: Files, uri: str) -> dict[str, str]:
+        """Copies all that it can, and returns their hashes."""
         hashes = {}
         failures = []
         for name in files.sizes:
@@ -222,7 +224,7 @@ class Tracking:
 
         if failures:
             raise OSError("; ".join(failures))
-        return digest(hashes)
+        return records.files(hashes)
 
     def copy_inputs(self, old_id: str) -> None:
         self.log_inputs(old_id, self.ids[old_id])
@@ -255,7 +257,7 @@ class Tracking:
             self.write_run(run, copy)
             self.report.copied(f"run {old_id}")
         if FILES_TAG not in known:
-            self.log(run["id"], "tags", pairs({FILES_TAG: self.copy_files(Files(uri), location[1])}))
+            self.log(run["id"], "tags", pairs({FILES_TAG: digest(self.copy_files(Files(uri), location[1]))}))
 
     def write_run(self, run: Record, copy: Any) -> None:
         def post(call: str, **fields: Any) -> None:
@@ -282,7 +284,7 @@ class Tracking:
         self.locations[uri] = self.locations[f"models:/{old_id}"] = (f"models:/{model['id']}", copy["artifact_uri"])
 
         if FILES_TAG not in values(copy):
-            copied = self.copy_files(Files(uri), copy["artifact_uri"])
+            copied = digest(self.copy_files(Files(uri), copy["artifact_uri"]))
             self.new.call("PATCH", f"{path}/tags", tags=pairs({FILES_TAG: copied}))
 
         # A model's metrics can only be logged through a run.
@@ -336,10 +338,9 @@ class Tracking:
         found: Any = copy and records.run(copy, history)
         if copy:
             target = copy["info"]["artifact_uri"]
-            run["files"], copied = self.refresh_files(uri, target, values(copy["data"]))
-            if copied:
-                self.log(run["id"], "tags", pairs({FILES_TAG: copied}))
-            found["files"] = records.files(self.new.hashes(target))
+            run["files"], found["files"] = self.refresh_files(
+                uri, target, values(copy["data"]), partial(self.log, run["id"], "tags")
+            )
         self.report.compare(f"run {old_id}", run, found)
 
     def compare_model(self, old_id: str) -> None:
@@ -349,10 +350,9 @@ class Tracking:
         found: Any = copy and records.logged_model(copy)
         if copy:
             target = copy["info"]["artifact_uri"]
-            model["files"], copied = self.refresh_files(uri, target, values(copy["info"]))
-            if copied:
-                self.new.call("PATCH", f"{path}/tags", tags=pairs({FILES_TAG: copied}))
-            found["files"] = records.files(self.new.hashes(target))
+            model["files"], found["files"] = self.refresh_files(
+                uri, target, values(copy["info"]), lambda tags: self.new.call("PATCH", f"{path}/tags", tags=tags)
+            )
 
             for each in model, found:
                 each["metrics"] = self.live_scores(each)
@@ -360,15 +360,35 @@ class Tracking:
                     del each["created"]
         self.report.compare(f"logged model {old_id}", model, found)
 
-    def refresh_files(self, uri: str, target: str, tags: dict[str, str]) -> tuple[dict[str, str], str | None]:
+    def refresh_files(
+        self, uri: str, target: str, tags: dict[str, str], set_tags: Callable[[list[Any]], None]
+    ) -> tuple[dict[str, str], dict[str, str]]:
         """Only reading the old files shows whether they have changed, so the comparison picks that up.
 
-        Returns their hashes and, if they were copied again, the new value of the tag.
+        Returns the hashes on both servers. If both have changed, no file is replaced.
         """
         files = Files(uri)
         hashes = files.hashes()
-        copied = None
-        if tags.get(FILES_TAG) not in (None, digest(hashes)):
+        wanted = records.files(hashes)
+        found = records.files(self.new.hashes(target))
+        known = tags.get(FILES_TAG)
+        if known is None or known.startswith(digest(wanted)):
+            return wanted, found
+
+        if known == COPYING or digest(found) in known or found == wanted:
+            set_tags(pairs({FILES_TAG: COPYING}))
             copied = self.copy_files(files, target)
-            self.report.copied(f"a change of the files of {tags.get(ID_TAG)}")
-        return records.files(hashes), copied
+            set_tags(pairs({FILES_TAG: f"{digest(copied)} {digest(found | copied)}"}))
+        else:
+            for name, value in hashes.items():
+                if records.files({name: value}).keys() <= found.keys():
+                    del files.sizes[name]
+            copied = self.copy_files(files, target)
+            if any(found.get(name, value) != value for name, value in wanted.items()):
+                why = f"both servers have changes: to take the old server's, delete the tag {FILES_TAG} in Weft"
+                self.report.add("skipped", f"some files of {tags.get(ID_TAG)}", why)
+
+        if not copied:
+            return wanted, found
+        self.report.copied(f"a change of the files of {tags.get(ID_TAG)}")
+        return wanted, records.files(self.new.hashes(target))
