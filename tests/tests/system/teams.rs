@@ -96,5 +96,6 @@ fn colleagues_carry_on_and_teams_stay_apart() {
     let moved = admin.run("weft user set ben --group ops 2>&1");
     assert!(moved.contains("nightly") && moved.contains("hand-over"), "{moved}");
     assert!(admin.run("weft user hand-over ben --to olga /datasets 2>&1").contains("cannot reach"));
-    assert!(admin.run("weft snapshot create streams@s; weft snapshot rollback streams@s 2>&1").contains("shares"));
+    let said = admin.run("weft snapshot create streams@s; weft snapshot rollback streams@s --json 2>&1 >/dev/null");
+    assert!(said.contains("shares"), "{said}");
 }

@@ -269,6 +269,9 @@ fn kept_name(volume: &str, now: Timestamp, is_taken: impl Fn(&str) -> bool) -> S
 async fn report_swap(client: &Client, promoted: &Promoted, before: &str, json: bool) -> Result<(), Failure> {
     let now = promoted.promotion.volume.info().name.as_str();
     promoted.notes.iter().for_each(output::note);
+    if client.is_authenticated() {
+        output::note("owners and shares are those of the new contents: repeat later hand-overs and changes of shares");
+    }
 
     if json {
         let known = async |name: &str| -> Result<VolumeJson, Failure> {
@@ -278,9 +281,6 @@ async fn report_swap(client: &Client, promoted: &Promoted, before: &str, json: b
         return output::json(&SwapJson { now: known(now).await?, before: known(before).await? });
     }
 
-    if client.is_authenticated() {
-        output::note("owners and shares are those of the new contents: repeat later hand-overs and changes of shares");
-    }
     output::line(format!("{now} now has the new contents; its previous contents are in volume {before}"))?;
     output::line(format!("to undo: weft volume promote {before} --as {now}"))
 }
