@@ -138,6 +138,13 @@ def test_a_model_among_many_artifacts_is_registered_by_its_path(sign_in, mlflow)
 
     page = sign_in("admin")
     page.goto(f"/runs/{run}")
+    page.get_by_placeholder("runs:/").fill(f"runs:/{run}/nope")
+    page.get_by_label("Register as").fill("mistyped")
+    page.get_by_role("button", name="Register model").click()
+    expect(page.locator("body")).to_contain_text("has no files")
+    assert "mistyped" not in sh("weft ls /models")
+
+    page.goto(f"/runs/{run}")
     page.get_by_placeholder("runs:/").fill(f"runs:/{run}/z")
     page.get_by_label("Register as").fill("crowded")
     page.get_by_role("button", name="Register model").click()

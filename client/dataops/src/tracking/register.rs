@@ -52,13 +52,10 @@ impl Tracking {
             let ledger = self.registered(name).await?;
             let stored = self.stored_uri(&new.source).await?;
             let new = NewVersion { source: stored, ..new };
-            let (owner, rest) = self.find_source(&new.source).await?;
-            let source = self.path_below(&owner, &rest)?;
+            let (owner, source, files) = self.source_files(&new.source).await?;
 
             // With other files, it is another request.
-            let files = optional(self.fingerprint(&source).await)?.flatten();
-            let missing = || Error::NotFound(format!("the source {} has no files: log the model first", new.source));
-            let request = (&new, files.ok_or_else(missing)?);
+            let request = (&new, files);
             let claim = self.claim(Dir::open(&self.fs, &ledger.staging_path()).await?, &request, Overlap::Join).await?;
 
             let nonce = format!("{:032x}", claim.nonce);
@@ -93,6 +90,26 @@ impl Tracking {
                 Err(error) => Err(error),
             };
             claim.conclude(version).await
+        })
+    }
+
+    /// Fails unless the source of a new version has files.
+    pub fn check_version_source<'a>(&'a self, source: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let stored = self.stored_uri(source).await?;
+            self.source_files(&stored).await.map(drop)
+        })
+    }
+
+    /// The owner, path and fingerprint of a source.
+    fn source_files<'a>(&'a self, source: &'a str) -> BoxFuture<'a, Result<(Owner, String, String)>> {
+        Box::pin(async move {
+            let (owner, rest) = self.find_source(source).await?;
+            let path = self.path_below(&owner, &rest)?;
+
+            let files = optional(self.fingerprint(&path).await)?.flatten();
+            let missing = || Error::NotFound(format!("the source {source} has no files: log the model first"));
+            Ok((owner, path, files.ok_or_else(missing)?))
         })
     }
 

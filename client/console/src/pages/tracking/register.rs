@@ -119,6 +119,8 @@ pub(crate) async fn send(
 
 async fn register(tracking: Tracking, wanted: Wanted) -> weft_dataops::Result<String> {
     let name = wanted.name.trim();
+    tracking.check_version_source(wanted.source.trim()).await?;
+
     // A name with a slash can only be that of an existing model in a subdirectory.
     if !name.contains('/') {
         match tracking.create_registered_model(name, "", &Pairs::new()).await {
