@@ -196,6 +196,33 @@ def test_work_in_weft_survives_another_import(stock, ours, tmp_path):
     assert files(new.get_model_version_download_uri(name, "1")) == {"weights": "logged"}
 
 
+def test_a_failing_file_does_not_undo_changes_to_the_others(stock, ours, tmp_path):
+    def fails():
+        done = subprocess.run([*COMMAND, stock.uri, "--json"], env=os.environ | ours.env, stdout=PIPE)
+        return any(run in each["object"] for each in json.loads(done.stdout)["failed"])
+
+    def write(name):
+        (tmp_path / name).write_text("new")
+        get_artifact_repository(uri).log_artifact(tmp_path / name)
+
+    old = stock.use()
+    run = old.create_run(old.create_experiment(unique())).info.run_id
+    assert not fails()
+    for name in "note", "clash/below":
+        old.log_text(run, "old", name)
+
+    new = ours.use()
+    uri = new.get_run(run).info.artifact_uri
+    write("clash")
+    new.delete_tag(run, "import.files")
+    assert fails()
+
+    write("note")
+    assert fails()
+    assert files(uri) == {"note": "new", "clash": "new"}
+    old.delete_run(run)
+
+
 def test_the_old_server_does_not_get_the_key(ours):
     logins = []
 

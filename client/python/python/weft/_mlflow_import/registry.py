@@ -238,7 +238,7 @@ class Registry:
         info = self.own_run(label, digest([label, hashes]))
         if run:
             self.tracking.log_inputs(run, info["run_id"])
-        self.tracking.copy_files(files, f"{info['artifact_uri']}/model")
+        self.tracking.copy_files(files, f"{info['artifact_uri']}/model", {})
         return f"runs:/{info['run_id']}/model"
 
     def placeholder(self) -> str:

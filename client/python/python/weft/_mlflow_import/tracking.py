@@ -17,6 +17,10 @@ from .source import Files, Source, pages
 BATCHES = {"metrics": 1000, "params": 40, "tags": 40}
 # Stands in for the hashes while files are replaced, so that an interruption does not look like a change in Weft.
 COPYING = "copying"
+# Some files are missing. The hash of the others follows, if it is known.
+PARTIAL = "partial"
+
+SetTags = Callable[[list[Any]], None]
 
 
 class Listing:
@@ -210,13 +214,12 @@ class Tracking:
         for start in range(0, len(items), BATCHES[field]):
             self.new.call("POST", "runs/log-batch", run_id=run, **{field: items[start : start + BATCHES[field]]})
 
-    def copy_files(self, files: Files, uri: str) -> dict[str, str]:
-        """Copies all that it can, and returns their hashes."""
-        hashes = {}
+    def copy_files(self, files: Files, uri: str, copied: dict[str, str]) -> None:
+        """Copies all that it can, and adds their hashes to `copied`."""
         failures = []
         for name in files.sizes:
             try:
-                hashes[name] = files.read(name, partial(self.new.upload, uri, name))
+                copied |= records.files({name: files.read(name, partial(self.new.upload, uri, name))})
             except Fatal:
                 raise
             except Exception as error:
@@ -224,7 +227,37 @@ class Tracking:
 
         if failures:
             raise OSError("; ".join(failures))
-        return records.files(hashes)
+
+    def replace_files(self, files: Files, target: str, found: dict[str, str], set_tags: SetTags) -> bool:
+        """Records the result even after a failure, so that the next import notices changes in Weft."""
+        copied: dict[str, str] = {}
+        state = PARTIAL
+        if files.sizes:
+            set_tags(pairs({FILES_TAG: COPYING if found else PARTIAL}))
+        try:
+            self.copy_files(files, target, copied)
+            state = digest(copied)
+        finally:
+            set_tags(pairs({FILES_TAG: f"{state} {digest(found | copied)}"}))
+        return bool(copied)
+
+    def add_files(self, files: Files, target: str, found: dict[str, str]) -> bool:
+        """Copies those that Weft lacks, and returns whether there were any."""
+        for name in list(files.sizes):
+            if records.files({name: ""}).keys() <= found.keys():
+                del files.sizes[name]
+        self.copy_files(files, target, {})
+        return bool(files.sizes)
+
+    def fill_files(self, uri: str, target: str, known: str | None, set_tags: SetTags) -> None:
+        if known is None:
+            self.replace_files(Files(uri), target, {}, set_tags)
+        elif known.startswith(PARTIAL):
+            found = records.files(self.new.hashes(target))
+            if digest(found) in known:
+                self.replace_files(Files(uri), target, found, set_tags)
+            else:
+                self.add_files(Files(uri), target, found)
 
     def copy_inputs(self, old_id: str) -> None:
         self.log_inputs(old_id, self.ids[old_id])
@@ -256,8 +289,7 @@ class Tracking:
         if known.get(STATE_TAG) != digest(run):
             self.write_run(run, copy)
             self.report.copied(f"run {old_id}")
-        if FILES_TAG not in known:
-            self.log(run["id"], "tags", pairs({FILES_TAG: digest(self.copy_files(Files(uri), location[1]))}))
+        self.fill_files(uri, location[1], known.get(FILES_TAG), partial(self.log, run["id"], "tags"))
 
     def write_run(self, run: Record, copy: Any) -> None:
         def post(call: str, **fields: Any) -> None:
@@ -283,9 +315,10 @@ class Tracking:
         copy = self.new.call("GET", path)["model"]["info"]
         self.locations[uri] = self.locations[f"models:/{old_id}"] = (f"models:/{model['id']}", copy["artifact_uri"])
 
-        if FILES_TAG not in values(copy):
-            copied = digest(self.copy_files(Files(uri), copy["artifact_uri"]))
-            self.new.call("PATCH", f"{path}/tags", tags=pairs({FILES_TAG: copied}))
+        known = values(copy).get(FILES_TAG)
+        self.fill_files(
+            uri, copy["artifact_uri"], known, lambda tags: self.new.call("PATCH", f"{path}/tags", tags=tags)
+        )
 
         # A model's metrics can only be logged through a run.
         scores = self.live_scores(model)
@@ -361,29 +394,23 @@ class Tracking:
         self.report.compare(f"logged model {old_id}", model, found)
 
     def refresh_files(
-        self, uri: str, target: str, tags: dict[str, str], set_tags: Callable[[list[Any]], None]
+        self, uri: str, target: str, tags: dict[str, str], set_tags: SetTags
     ) -> tuple[dict[str, str], dict[str, str]]:
         """Only reading the old files shows whether they have changed, so the comparison picks that up.
 
         Returns the hashes on both servers. If both have changed, no file is replaced.
         """
         files = Files(uri)
-        hashes = files.hashes()
-        wanted = records.files(hashes)
+        wanted = records.files(files.hashes())
         found = records.files(self.new.hashes(target))
         known = tags.get(FILES_TAG)
         if known is None or known.startswith(digest(wanted)):
             return wanted, found
 
         if known == COPYING or digest(found) in known or found == wanted:
-            set_tags(pairs({FILES_TAG: COPYING}))
-            copied = self.copy_files(files, target)
-            set_tags(pairs({FILES_TAG: f"{digest(copied)} {digest(found | copied)}"}))
+            copied = self.replace_files(files, target, found, set_tags)
         else:
-            for name, value in hashes.items():
-                if records.files({name: value}).keys() <= found.keys():
-                    del files.sizes[name]
-            copied = self.copy_files(files, target)
+            copied = self.add_files(files, target, found)
             if any(found.get(name, value) != value for name, value in wanted.items()):
                 why = f"both servers have changes: to take the old server's, delete the tag {FILES_TAG} in Weft"
                 self.report.add("skipped", f"some files of {tags.get(ID_TAG)}", why)
