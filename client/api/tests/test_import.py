@@ -184,6 +184,8 @@ def test_work_in_weft_survives_another_import(stock, ours, tmp_path):
 
     old.log_text(run, "late", "log")
     new = ours.use()
+    found = new.search_runs([new.get_run(run).info.experiment_id], f"attributes.run_id LIKE '{run[:8]}%'")
+    assert [each.info.run_id for each in found] == [run]
     new.set_registered_model_alias(name, "champion", "2")
     # `log_text` remembers the old location of this run's files.
     uri = new.get_run(run).info.artifact_uri

@@ -131,6 +131,10 @@ impl Dir {
 
     /// With their names. Symlinks and junctions are left out.
     pub(crate) async fn subdirectories(&self) -> Result<Vec<(String, Attr)>> {
+        self.entries_of_kind(Kind::Directory).await
+    }
+
+    pub(crate) async fn entries_of_kind(&self, kind: Kind) -> Result<Vec<(String, Attr)>> {
         let mut found = Vec::new();
         let mut after = None;
         loop {
@@ -139,7 +143,7 @@ impl Dir {
             after = page.entries.last().map(|last| last.name.clone());
 
             let entries = page.entries.into_iter().filter_map(|entry| Some((entry.name.to_string(), entry.attr?)));
-            found.extend(entries.filter(|(_, attr)| attr.kind == Kind::Directory));
+            found.extend(entries.filter(|(_, attr)| attr.kind == kind));
             if page.end || after.is_none() {
                 return Ok(found);
             }

@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 use std::cmp::Ordering::{self, Equal, Greater, Less};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use super::experiment::EXPERIMENTS;
 pub use super::logged_model::LOGGED_MODELS;
@@ -25,6 +25,8 @@ pub(super) const PROMPT_TAG: &str = "mlflow.prompt.is_prompt";
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Filter {
     clauses: Vec<(Key, Test)>,
+    /// By stored id: the former one, which patterns match in its place.
+    pub(super) former_ids: BTreeMap<String, String>,
 }
 
 /// What one kind of search can name, and how it breaks ties.
@@ -120,7 +122,7 @@ impl Filter {
             let test = input.test(&key, kind, schema)?;
             clauses.push((key, test));
         }
-        Ok(Filter { clauses })
+        Ok(Filter { clauses, former_ids: BTreeMap::new() })
     }
 
     pub(super) fn matches(&self, object: &dyn Searchable) -> bool {
@@ -133,9 +135,27 @@ impl Filter {
                 None => *accepted == NOT_EQUAL,
             },
             (Value::Number(_), _) => false,
+            (Value::Text(text), Test::Like { pattern, .. }) if key.is_id() => {
+                let shown = self.former_ids.get(&*text).map_or(&*text, String::as_str);
+                // The gateway has already translated a pattern that is a whole id.
+                test.accepts(shown) || text.chars().eq(pattern.iter().copied())
+            }
             (Value::Text(text), test) => test.accepts(&text),
             (Value::Any(texts), test) => texts.iter().any(|text| test.accepts(text)),
         })
+    }
+
+    pub(super) fn has_id_pattern(&self) -> bool {
+        self.id_patterns().next().is_some()
+    }
+
+    /// Whether a pattern matches the run or logged model with these digits.
+    pub(super) fn has_pattern_for(&self, digits: &str) -> bool {
+        self.id_patterns().any(|test| test.accepts(digits) || test.accepts(&format!("m-{digits}")))
+    }
+
+    fn id_patterns(&self) -> impl Iterator<Item = &Test> {
+        self.clauses.iter().filter(|(key, test)| key.is_id() && matches!(test, Test::Like { .. })).map(|(_, test)| test)
     }
 
     /// The values that the id of a run or of its parent is compared with.
@@ -284,6 +304,13 @@ impl Key {
             }
         };
         Ok(Key { entity, name: name.into(), dataset: None })
+    }
+
+    fn is_id(&self) -> bool {
+        matches!(
+            (self.entity, self.name.as_str()),
+            (Entity::Attribute, "run_id" | "source_run_id" | "model_id") | (Entity::Tag, super::PARENT_TAG)
+        )
     }
 }
 

@@ -124,7 +124,32 @@ impl Tracking {
             let stored = self.stored_ids(ids).await?;
             values.extend(stored.values().map(RunId::to_string));
         }
-        Ok(())
+        self.add_former_ids(filter).await
+    }
+
+    /// Lets a filter's patterns match former ids. Only the links whose names match can change the result.
+    pub(super) fn add_former_ids<'a>(&'a self, filter: &'a mut Filter) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let found = if filter.has_id_pattern() { visible(self.id_index(&self.fs).await)?.flatten() } else { None };
+            let Some(index) = found else { return Ok(()) };
+
+            let mut former = BTreeSet::new();
+            let mut stored = BTreeSet::new();
+            for (name, _) in index.entries_of_kind(Kind::Symlink).await? {
+                let digits = name.trim_start_matches(REVERSE);
+                if filter.has_pattern_for(digits) {
+                    let ids = if name.starts_with(REVERSE) { &mut stored } else { &mut former };
+                    ids.extend(digits_of(digits));
+                }
+            }
+
+            stored.extend(self.stored_ids(former).await?.into_values());
+            for (stored, former) in self.former_ids(stored).await? {
+                filter.former_ids.insert(stored.to_string(), former.to_string());
+                filter.former_ids.insert(ModelId(stored).to_string(), ModelId(former).to_string());
+            }
+            Ok(())
+        })
     }
 
     /// One of MLflow's URIs with the stored id in place of a former one.

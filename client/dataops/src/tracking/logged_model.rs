@@ -178,7 +178,9 @@ impl Tracking {
         datasets: &[DatasetFilter],
         search: &Search,
     ) -> Result<Page<Arc<LoggedModel>>> {
-        let plan = Plan::new(search, &LOGGED_MODELS, &[])?;
+        let mut plan = Plan::new(search, &LOGGED_MODELS, &[])?;
+        self.add_former_ids(&mut plan.filter).await?;
+
         let mut experiments = experiments.to_vec();
         experiments.sort();
         experiments.dedup();

@@ -381,7 +381,9 @@ impl Tracking {
 
     /// The versions that match, among those that this user may read. The last changed come first by default.
     pub async fn search_versions(&self, search: &Search) -> Result<Page<Version>> {
-        let plan = Plan::new(search, &VERSIONS, &[("last_updated_timestamp", true)])?;
+        let mut plan = Plan::new(search, &VERSIONS, &[("last_updated_timestamp", true)])?;
+        self.add_former_ids(&mut plan.filter).await?;
+
         let models = self.registered_models(&plan.filter).await?;
         Ok(plan.select(models.into_iter().flat_map(|model| model.versions).collect()))
     }
