@@ -206,6 +206,10 @@ impl Setup {
         if info.name != name || info.tenant.0 != self.tenant || !volume.is_live() {
             return Ok(State::Taken);
         }
+        // A mirror is read-only, although it has the attribute of its source.
+        if volume.mirror_state(self.fs.cred()).await.at(&path)?.target.is_some_and(|target| target.follows()) {
+            return Ok(State::Taken);
+        }
 
         let found = volume.getattr(self.fs.cred(), Ino::ROOT).await.at(&path)?;
         let is_unused = found.size == 0 && found.uid == 0 && found.acl.is_none() && found.default_acl.is_none();

@@ -90,6 +90,10 @@ fn a_policy_holds_on_mounts_and_in_snapshots_clones_mirrors_and_releases() {
         "50000"
     );
 
+    admin.run("weft team init crew");
+    away.run("weft mirror create --from home:models --to models --wait");
+    assert_eq!(away.json("weft team init crew --json")["models"], "/crew-models");
+
     assert!(reads(&anna));
     admin.run("weft user set anna --group ''");
     within_5_s("anna to lose access", || !reads(&anna));
