@@ -326,11 +326,6 @@ impl Catalog {
         Ok((dir.volume.info().slot, dir.found.ino))
     }
 
-    /// The paths at which the entries were listed. The caller may be unable to read them.
-    pub(crate) async fn paths(&self) -> Result<Vec<String>> {
-        Ok(self.entries(None).await?.into_iter().map(|stored| stored.entry.path).collect())
-    }
-
     /// All entries, with the paths at which they were listed.
     async fn entries(&self, words: Option<String>) -> Result<Vec<Stored>> {
         Ok(self.fs.client().catalog_entries(words).await?.into_iter().filter_map(Stored::parse).collect())
