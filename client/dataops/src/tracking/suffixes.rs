@@ -97,7 +97,7 @@ impl Tracking {
 
         let whole = components(input).count();
         let best = resolved.as_ref().map_or(0, |known| known.length);
-        let is_in_release = is_local && self.is_in_release(resolved.as_ref()).await?;
+        let is_in_release = is_local && self.is_in_release(input, resolved.as_ref()).await?;
         let mut matching = Matching { location, input, best, is_in_release, namesakes: Vec::new() };
 
         let prefixes =
@@ -148,9 +148,14 @@ impl Tracking {
         matching.report(origins, prefixes.is_partial)
     }
 
-    /// One name alone may be that of a mount point.
-    async fn is_in_release(&self, resolved: Option<&Match>) -> Result<bool> {
+    /// A mount point may have any single name, or be named like a release's path without a version.
+    async fn is_in_release(&self, input: &str, resolved: Option<&Match>) -> Result<bool> {
         let Some(known) = resolved.filter(|known| known.length > 1) else { return Ok(false) };
+        let has_reference = input.rsplit('/').take(known.length).any(|name| name.contains('@'));
+        if !has_reference && known.length < components(&known.path).count() {
+            return Ok(false);
+        }
+
         let attr = visible(self.fs.metadata(&known.path).await.map_err(Error::from))?;
         Ok(attr.is_some_and(|attr| attr.flags().has(Flags::SEALED)))
     }
