@@ -60,7 +60,7 @@ const KNOWN: &[(&str, &str, Kind)] = &[
     ("message.timestamp.before.max.ms", NEVER, Number(0, i64::MAX)),
     ("message.timestamp.after.max.ms", NEVER, Number(0, i64::MAX)),
     ("remote.storage.enable", "false", Choice(&["false"])),
-    (FAILOVER_SKIP, "false", BOOLEAN),
+    (FAILOVER_SKIP, "true", BOOLEAN),
     // The rest cannot matter: the volume replicates, and every acknowledged record is durable.
     ("min.insync.replicas", "1", Number(1, i64::MAX)),
     ("unclean.leader.election.enable", "false", BOOLEAN),

@@ -9,7 +9,7 @@ use weft_client::{Expect, Ino, Refusal, Revision, SetAttr, VolumeId, mirrors};
 use crate::Code;
 use crate::dir::Dir;
 use crate::error::{Error, Result, found};
-use crate::log::{Birth, Reader, Writer, timeline};
+use crate::log::{Birth, Reader, Timeline, Writer};
 use crate::settings::{Given, Settings};
 
 /// The most partitions of a topic.
@@ -56,25 +56,15 @@ struct Stored {
 }
 
 impl Stored {
-    fn new(id: u32, birth: Option<Birth>, settings: &Settings, was_compacted: bool) -> Stored {
+    fn new(
+        id: u32,
+        birth: Option<Birth>,
+        timeline: Option<String>,
+        settings: &Settings,
+        was_compacted: bool,
+    ) -> Stored {
         let format = if was_compacted || settings.is_compacted() { COMPACTED_FORMAT } else { FORMAT };
-        Stored {
-            format,
-            id,
-            birth,
-            timeline: None,
-            config: settings.config().clone(),
-            settings: settings.beyond_config(),
-        }
-    }
-
-    /// Records [`Topic::timeline`], if the settings need it.
-    async fn on_timeline(self, dir: &Dir, settings: &Settings, known: Option<String>) -> Result<Stored> {
-        if known.is_some() || !settings.skips_after_failover() {
-            return Ok(Stored { timeline: known, ..self });
-        }
-        let slot = dir.volume.slot_history().await?;
-        Ok(Stored { timeline: Some(timeline(dir, &slot)), ..self })
+        Stored { format, id, birth, timeline, config: settings.config().clone(), settings: settings.beyond_config() }
     }
 
     fn parse(json: &[u8]) -> serde_json::Result<Stored> {
@@ -115,7 +105,7 @@ pub struct Topic {
     /// Tells it from earlier topics of the same name.
     pub(crate) id: u32,
     pub(crate) birth: Option<Birth>,
-    /// Where it was first set to skip offsets after a failover.
+    /// The name of the timeline on which it was created. Weft 0.2.1 and earlier recorded none.
     pub(crate) timeline: Option<String>,
     pub(crate) dir: Dir,
     /// In a mirror or a snapshot: a number that changes with the content.
@@ -350,8 +340,9 @@ impl Topics {
             .try_collect::<()>()
             .await?;
 
-        let stored = Stored::new(rand::random(), Birth::of_new(dir).await?, settings, false);
-        let stored = stored.on_timeline(dir, settings, None).await?;
+        let slot = dir.volume.slot_history().await?;
+        let timeline = Timeline::of(dir, &slot).await?.name();
+        let stored = Stored::new(rand::random(), Birth::of_new(dir, &slot), Some(timeline), settings, false);
         match dir.write_json(CONFIG, Expect::Absent, &stored).await {
             Err(error) if matches!(error.refusal(), Some(Refusal::Exists { .. })) => Err(exists("already exists")),
             Err(error) => Err(error),
@@ -370,8 +361,7 @@ impl Topics {
                 .try_collect::<Vec<_>>()
                 .await?;
 
-            let stored = Stored::new(topic.id, topic.birth, &settings, topic.was_compacted);
-            let stored = stored.on_timeline(&topic.dir, &settings, topic.timeline.clone()).await?;
+            let stored = Stored::new(topic.id, topic.birth, topic.timeline.clone(), &settings, topic.was_compacted);
             if stored.replace(&topic.dir, topic.revision).await? {
                 return self.open(name).await;
             }

@@ -38,9 +38,6 @@ def test_a_consumer_on_the_mirror_gets_every_record():
         at_edge = Consumer(edge.config | {"group.id": "edge", "enable.auto.commit": False})
         at_edge.commit(offsets=[TopicPartition("sensors", 0, 1)], asynchronous=False)
         at_edge.close()
-        create = ["stream", "create", "skips", "--partitions", "2", "--set", "failover.skip.offsets=true"]
-        weft("--connect", os.environ["EDGE_CONNECT"], *create)
-        assert send(edge.config, "skips", ["v"], partition=0) == [0]
         weft("--connect", os.environ["EDGE_CONNECT"], "stream", "create", "prompt")
         cut.touch()
         produce(int(os.environ["CUT_SECONDS"]))
@@ -53,7 +50,8 @@ def test_a_consumer_on_the_mirror_gets_every_record():
         prompt = Producer(cloud.config)
         assert error_of_one(prompt, "prompt") == "POLICY_VIOLATION"
         prompt.list_topics("prompt", 30)  # The gateway now caches it as read-only.
-        weft("mirror", "promote", "streams")
+        weft("mirror", "status", "streams", "--wait")
+        assert weft_json("mirror", "promote", "streams")["complete"]
         assert error_of_one(prompt, "prompt") is None
 
         until(lambda: "streams" not in weft("ls", "/.kafka"))
@@ -61,9 +59,8 @@ def test_a_consumer_on_the_mirror_gets_every_record():
         assert failed_over.committed([TopicPartition("sensors", 0)], 30)[0].offset == 1
         failed_over.close()
         assert send(cloud.config, "sensors", ["v"], partition=0) == [len(sent) // 2]
-        assert [send(cloud.config, "skips", ["v"], partition=n) for n in (0, 1)] == [[2**28 + 1], [2**28]]
 
-        # As if it had read records at the edge that never reached the mirror.
+        # As if it had read records that the edge took after the promotion.
         ahead = Consumer(cloud.config | {"group.id": "ahead", "auto.offset.reset": "error"})
         ahead.assign([TopicPartition("sensors", 1, len(sent))])
         until(lambda: ahead.get_watermark_offsets(TopicPartition("sensors", 1), 30)[1] > len(sent), 30)

@@ -49,6 +49,7 @@ mod sharing;
 mod sites;
 mod slow_disks;
 mod snapshots;
+mod stream_failover;
 mod strict_policies;
 mod strict_reach;
 mod tables;

@@ -1,6 +1,6 @@
 //! `weft mirror create|list|status|pause|resume|change|verify|promote|reverse|delete`.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 use serde_json::json;
@@ -465,21 +465,45 @@ fn describe_mirrors(mirrors: &[RemoteVolume]) -> String {
     }
 }
 
+const CONFIRMATION_WAIT: Duration = Duration::from_secs(2);
+
 async fn promote(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
     let target = mirror_state(client, name).await?.1.target;
     apply(client, name, "promote", MirrorOp::Promote).await?;
-    let text = match target.filter(|target| target.base.id != 0) {
-        Some(target) => format!(
-            "promoted volume {name}: it is writable, with the contents of {} at {}\n\
+    let Some(target) = target.filter(|target| target.base.id != 0) else {
+        let text = format!("volume {name} is back in its state before the mirror was set up");
+        return output::done(json, json!({ "volume": name }), text);
+    };
+
+    let is_complete = target.trouble.is_none() && is_confirmed(client, name).await;
+    let source = RemoteVolume::source_of(&target);
+    let text = if is_complete {
+        format!(
+            "promoted volume {name}: it is writable, with all changes of {source}\n\
+             write no more there, and run there: weft mirror reverse {}",
+            target.volume
+        )
+    } else {
+        format!(
+            "promoted volume {name}: it is writable, with the contents of {source} at {}\n\
              repeat the erasures that came after that time: those versions may be readable here\n\
              when that site is back, run there: weft mirror reverse {}",
-            RemoteVolume::source_of(&target),
             human::time(target.base.made),
             target.volume
-        ),
-        None => format!("volume {name} is back in its state before the mirror was set up"),
+        )
     };
-    output::done(json, json!({ "volume": name }), text)
+    output::done(json, json!({ "volume": name, "complete": is_complete }), text)
+}
+
+/// Whether the source confirms in time that a promotion has lost nothing. The volume is writable meanwhile.
+async fn is_confirmed(client: &Client, name: &str) -> bool {
+    let is_whole = |(_, state): (_, MirrorState)| state.target.is_some_and(|target| target.was_promoted_whole());
+    let wait = async {
+        while !mirror_state(client, name).await.is_ok_and(is_whole) {
+            tokio::time::sleep(CONFIRMATION_WAIT / 20).await;
+        }
+    };
+    tokio::time::timeout(CONFIRMATION_WAIT, wait).await.is_ok()
 }
 
 async fn delete(client: &Client, name: &str, only: Option<RemoteVolume>, all: bool, json: bool) -> Result<(), Failure> {

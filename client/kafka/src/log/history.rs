@@ -1,4 +1,4 @@
-//! Keeps a partition from reusing offsets after a rollback or a promotion.
+//! Keeps a partition from reusing offsets after a rollback, a promotion or a [failover](super::timeline).
 //!
 //! A path leads to a slot, which the volumes of one space occupy in turn. The cluster lists their swaps. For each one
 //! that a log has not followed yet, its writer skips past the end of the log in the volume that left the slot, or takes a
@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use weft_client::{Refusal, SlotHistory, Swap, VolumeId};
 
 use super::reader::Reader;
+use super::timeline::{FAILOVER_GAP, Timeline};
 use crate::Code;
 use crate::dir::Dir;
 use crate::error::{Error, Result, found};
@@ -22,8 +23,6 @@ use crate::topic::Topic;
 const HISTORY: &str = "user.weft.history";
 /// Assumed to exceed the records that a lost log had beyond this one: as many offsets as one batch can stand for.
 const BLIND_GAP: i64 = 1 << 31;
-/// The same for the tail that a failover has lost. A later blind gap must cover it.
-const FAILOVER_GAP: i64 = 1 << 28;
 /// Bounds the empty batches that a damaged attribute can ask for.
 const MAX_FLOOR: i64 = 1 << 48;
 /// Earlier gaps count towards a group's lag.
@@ -69,21 +68,15 @@ pub(crate) struct Birth {
 
 impl Birth {
     /// That of a new topic. `None` if it would rule out nothing.
-    pub(crate) async fn of_new(dir: &Dir) -> Result<Option<Birth>> {
-        let swaps = dir.volume.slot_history().await?.swaps.unwrap_or_default();
+    pub(crate) fn of_new(dir: &Dir, slot: &SlotHistory) -> Option<Birth> {
+        let swaps = slot.swaps.as_deref().unwrap_or_default();
         if swaps.is_empty() && dir.volume.info().origin.is_none() {
-            return Ok(None);
+            return None;
         }
 
         let site = dir.volume.client().cluster_map().site.0;
-        Ok(Some(Birth { site, volume: dir.volume.id().0, swap: swaps.last().map_or(0, |swap| swap.map_version) }))
+        Some(Birth { site, volume: dir.volume.id().0, swap: swaps.last().map_or(0, |swap| swap.map_version) })
     }
-}
-
-/// The site, the space and the latest skip of numbers. Each failover or restore changes one of them.
-pub(crate) fn timeline(dir: &Dir, slot: &SlotHistory) -> String {
-    let site = dir.volume.client().cluster_map().site;
-    format!("{site}-{}-{}", dir.volume.info().space.0, slot.skip.map_or(0, |skip| skip.count))
 }
 
 /// The swap that brought the present volume into a slot, or 0.
@@ -107,28 +100,30 @@ impl History {
         position: Option<i64>,
     ) -> Result<History> {
         let dir = &Dir { volume: log.dir.volume.fenced(), ..log.dir.clone() };
-        let here = Location::of(dir, slot);
         let end = log.offsets().end;
         let stored = History::read(dir).await?;
+        let timeline = Timeline::of(dir, slot).await?;
+
+        // A log that was unused when it was copied has no location to tell of a failover.
+        let before = stored.location.as_ref().map(|location| &*location.timeline).or(topic.timeline.as_deref());
+        let name = before.filter(|before| timeline.continues(before)).map_or_else(|| timeline.name(), String::from);
+        let here = Location::of(dir, slot, name);
 
         let mut history = stored.clone();
         if history.location.as_ref() != Some(&here) {
             history.follow(topic, index, &here, slot.swaps.as_deref().unwrap_or_default(), end).await?;
             history.move_to(here, end);
         }
-        if topic.settings.skips_after_failover() {
-            // A log that was unused when it was copied has no location to tell of a failover.
-            let is_unused_copy = stored.location.is_none() && topic.timeline != Some(timeline(dir, slot));
-            let reached = end.max(history.floor());
-            if is_unused_copy || history.failed_over_at == Some(reached) {
-                history.skip_to(end, reached.saturating_add(FAILOVER_GAP))?;
-            }
-        }
+
         // Below feature level 12, a gateway of Weft 0.2 must still be able to read the log.
-        if let Some(position) = position
-            && slot.swaps.is_some()
-        {
-            history.skip_lost_tail(end, position)?;
+        if slot.swaps.is_some() {
+            if topic.settings.skips_after_failover() {
+                let reached = end.max(history.floor());
+                history.skip_to(end, reached.saturating_add(timeline.gap_after(before)))?;
+            }
+            if let Some(position) = position {
+                history.skip_lost_tail(end, position)?;
+            }
         }
 
         if history != stored {
@@ -230,9 +225,9 @@ impl History {
 }
 
 impl Location {
-    fn of(dir: &Dir, slot: &SlotHistory) -> Location {
+    fn of(dir: &Dir, slot: &SlotHistory, timeline: String) -> Location {
         let info = dir.volume.info();
-        Location { timeline: timeline(dir, slot), volume: info.id.0, slot: info.slot.0, arrived: arrival(slot) }
+        Location { timeline, volume: info.id.0, slot: info.slot.0, arrived: arrival(slot) }
     }
 }
 

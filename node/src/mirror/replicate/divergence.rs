@@ -1,19 +1,34 @@
-//! Detects that a promoted volume and its former source have diverged.
+//! Compares a promoted volume with its former source: whether the promotion lost changes, and whether both go on.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_core::mirror::DestinationState;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::step::{changed, of_id};
+use weft_core::mirror::{DestinationState, State};
 use weft_core::namespace::snapshot::Snapshot;
 
 use super::{Replicator, source};
 
 /// How often a promoted volume checks its former source for changes.
 const DIVERGENCE_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// How long the source has to confirm a promotion.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Replicator {
+    /// Records that a promotion has lost nothing, if the source says so. It is asked only once: by a later answer it may
+    /// have lost its last changes itself.
+    pub(super) async fn confirm_promotion(&mut self, target: &DestinationState) {
+        let State::Promoted(time) = target.state else { return };
+        let ask = MirrorRequest::Changed { volume: target.volume.clone(), since: target.base.id };
+        let answer = tokio::time::timeout(CONFIRMATION_TIMEOUT, self.ask(target, &ask)).await;
+        if matches!(answer, Ok(Ok(MirrorResponse::Changed(false))))
+            && let Err(refusal) = self.record_status(Some(time), String::new()).await
+        {
+            tracing::info!(volume = %self.volume, %refusal, "a complete promotion counts as one that lost changes");
+        }
+    }
+
     /// Checks whether a promoted volume and its former source have both changed since the promotion. Diverged volumes
     /// are never merged, so the operator must be told.
     pub(super) async fn check_divergence(&mut self, target: &DestinationState) {

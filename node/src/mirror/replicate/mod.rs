@@ -96,6 +96,7 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
         };
         match last.take() {
             Some(former) if former.token != target.token => follow.leave(&former, &target).await,
+            Some(before) if before.follows() && !target.follows() => Box::pin(follow.confirm_promotion(&target)).await,
             // A link's flow control windows are sized for the rate limit.
             Some(before) if before.terms.limit_kbit != target.terms.limit_kbit => follow.link = None,
             _ => {}

@@ -221,6 +221,11 @@ impl DestinationState {
         !matches!(self.state, State::Promoted(_))
     }
 
+    /// Whether the source has confirmed, after the promotion, that it has nothing that this volume lacks.
+    pub fn was_promoted_whole(&self) -> bool {
+        self.state == State::Promoted(self.current)
+    }
+
     /// Whether `follower` is this mirror's current or former source volume.
     pub fn is(&self, follower: &MirrorDestination) -> bool {
         (self.site, &self.volume) == (follower.site, &follower.volume)

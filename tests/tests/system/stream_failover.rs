@@ -1,0 +1,63 @@
+//! After a failover, a consumer that has read the lost records still gets every new one.
+
+use weft_tests::{Cluster, Shell};
+
+use crate::backup::with_repository;
+use crate::mirrors::trust_by;
+
+/// Produces a record, and returns its offset.
+fn produce(shell: &Shell, topic: &str) -> i64 {
+    let script =
+        format!("echo new | weft stream produce {topic} >&2; weft stream consume {topic} --from-beginning --json");
+    let last: serde_json::Value = serde_json::from_str(shell.run(&script).lines().last().unwrap()).unwrap();
+    last["offset"].as_i64().unwrap()
+}
+
+#[test]
+fn a_promoted_mirror_skips_offsets_unless_its_source_confirms_that_it_has_all() {
+    let home = Cluster::start_secure(1);
+    let away = home.start_beside();
+    trust_by(&home, &away, "away", &[]);
+    trust_by(&away, &home, "home", &[]);
+    let here = home.shell();
+    let there = away.shell();
+    here.run(
+        "weft volume create streams; for topic in used unused idle; do weft stream create $topic; done
+        weft stream create dense --set failover.skip.offsets=false
+        for topic in used idle dense; do echo kept | weft stream produce $topic; done",
+    );
+    there.run("weft mirror create --from home:streams --to streams --continuous --wait; weft mirror pause streams");
+
+    let lost = ["used", "unused", "idle", "dense"].map(|topic| produce(&here, topic));
+    assert_eq!(there.json("weft mirror promote streams --json")["complete"], false);
+    let last = produce(&there, "used");
+    assert!(last > lost[0] && produce(&there, "unused") > lost[1]);
+    assert_eq!(produce(&there, "dense"), lost[3]);
+
+    here.run("weft mirror reverse streams --continuous --wait");
+    assert_eq!(here.json("weft mirror promote streams --json")["complete"], true);
+    assert_eq!(produce(&here, "used"), last + 1);
+    // It was not written at the other site, and the reversal has discarded its tail.
+    assert!(produce(&here, "idle") > lost[2]);
+
+    here.run("weft mirror delete streams --all");
+    assert_eq!(produce(&here, "used"), last + 2);
+}
+
+#[test]
+fn each_restore_of_a_backup_goes_on_at_other_offsets() {
+    let home = Cluster::start_secure(1);
+    let here = with_repository(home.shell(), home.directory());
+    here.run(
+        "weft stream create t; echo kept | weft stream produce t; weft backup init $REPO; weft backup create $REPO",
+    );
+    let lost = produce(&here, "t");
+
+    let [first, second] = [(); 2].map(|()| {
+        let new = home.start_beside();
+        let there = with_repository(new.shell(), home.directory());
+        there.run("weft backup restore $REPO");
+        produce(&there, "t")
+    });
+    assert!(first > lost && second > lost && first != second, "{lost} {first} {second}");
+}
