@@ -76,8 +76,7 @@ async fn pin(staged: &Staged, volume: &Volume, id: u64, what: &str) -> Result<()
     volume.hold_pin(cred, id, staged.identity().await?).await.at(what)
 }
 
-/// In a lazy mirror, and below feature level 12, it only protects the snapshot. It then returns a warning if a mirror may
-/// delete that all the same.
+/// Below feature level 12 it only protects the snapshot, and returns a warning if a mirror may delete that all the same.
 async fn hold(staged: &Staged, volume: &Volume, snapshot: &Snapshot, input: &str) -> Result<Option<String>> {
     let fs = &staged.ledger.fs;
     let cred = fs.cred();
@@ -85,8 +84,11 @@ async fn hold(staged: &Staged, volume: &Volume, snapshot: &Snapshot, input: &str
 
     let ino = fs.locate(input).await?.found.ino;
     let held = volume.hold_snapshot(cred, snapshot, ino, staged.identity().await?).await;
-    let is_lazy = held.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored));
-    if !is_lazy && held.at(input)? {
+    if held.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored)) {
+        let why = format!("{shown} is in a lazy mirror, which drops it with the source's next change");
+        return Err(Error::Invalid(format!("the files of {input} cannot be kept, since {why}: {REMEDY}")));
+    }
+    if held.at(input)? {
         return Ok(None);
     }
 
