@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use weft_client::fs::Fs;
 use weft_client::governance::{EntryId, MAX_DOCUMENT};
 use weft_client::site::ROOT_VOLUME;
-use weft_client::{Ino, Kind, Refusal};
+use weft_client::{Ino, Kind, Refusal, Volume};
 
 pub use self::columns::{Column, csv_rows};
 use self::revise::Revision;
@@ -26,7 +26,7 @@ pub use self::text::decode as decode_text;
 use crate::error::{At, Error, Result, optional};
 use crate::governance::{INSPECTED, inspect_all};
 use crate::path;
-use crate::release::Ledger;
+use crate::release::{self, Ledger};
 
 /// The kinds of entries.
 pub const KINDS: [&str; 7] = ["model", "dataset", "env", "report", "table", "topic", "directory"];
@@ -91,6 +91,13 @@ impl Catalog {
     /// Lists releases up to a version.
     pub(crate) async fn add_version(&self, path: &str, newest: u64) -> Result<()> {
         self.store(path, Some(newest), false).await.map(drop)
+    }
+
+    /// Lets readers find a path's first version, even if its publisher is killed before it lists that.
+    pub(crate) async fn announce(&self, path: &str, volume: &Volume, dir: Ino, kind: release::Kind) -> Result<()> {
+        let entry = Entry { path: path.into(), kind: kind.to_string(), ..Entry::default() };
+        let document = Document::placeholder(entry, Directory::of(&self.fs, volume, dir).await?);
+        volume.set_catalog_entry(self.fs.cred(), dir, Some(document)).await.at(path)
     }
 
     /// With `newest`, the entry of releases ends with that version. An update keeps its owner.
@@ -232,7 +239,7 @@ impl Catalog {
 
     /// Stores the entries of a volume's releases again after a rollback or a promotion. Until then, each reader
     /// describes those that it may read. Returns warnings.
-    pub async fn refresh_volume(&self, volume: &weft_client::Volume) -> Result<Vec<String>> {
+    pub async fn refresh_volume(&self, volume: &Volume) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
         let mut entries = match self.entries(None).await {
             // Below feature level 4 there is no catalog.
@@ -253,12 +260,7 @@ impl Catalog {
     }
 
     /// Takes an erased version out of the entries that its ledger has in related volumes. Returns warnings.
-    pub(crate) async fn refresh_copies(
-        &self,
-        own: &weft_client::Volume,
-        ledger: Ino,
-        version: u64,
-    ) -> Result<Vec<String>> {
+    pub(crate) async fn refresh_copies(&self, own: &Volume, ledger: Ino, version: u64) -> Result<Vec<String>> {
         let mut entries = self.entries(None).await?;
         entries.retain(|each| each.id.1 == ledger && each.entry.versions.contains(&version));
         follow(&self.fs, &mut entries).await?;
@@ -331,7 +333,7 @@ impl Catalog {
         Ok(self.fs.client().catalog_entries(words).await?.into_iter().filter_map(Stored::parse).collect())
     }
 
-    async fn volume(&self, slot: weft_client::SlotId) -> Result<Option<weft_client::Volume>> {
+    async fn volume(&self, slot: weft_client::SlotId) -> Result<Option<Volume>> {
         let client = self.fs.client();
         match client.volumes().await?.into_iter().find(|volume| volume.slot == slot && volume.is_live()) {
             Some(volume) => Ok(Some(client.volume_by_id(volume.id).await?)),

@@ -1,9 +1,10 @@
 //! Entries of releases whose versions have changed since they were described.
 //!
 //! An entry stays with its path through a rollback or a promotion, and is then *stale*: it was described in another
-//! volume. Readers correct it for themselves until it is stored again, so no answer depends on the promoting client.
+//! volume. It is *overtaken* if a client was killed between its change of the versions and that of the entry. Readers
+//! correct both for themselves until it is stored again, so no answer depends on that client.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::{BoxFuture, join_all};
 use weft_client::locate::DirLookup;
@@ -12,7 +13,7 @@ use weft_client::{Ino, SlotId};
 use super::stored::{Stored, VersionId};
 use super::{Catalog, Entry, EntryId, describe};
 use crate::error::{Error, Result, optional};
-use crate::governance::inspect_all;
+use crate::governance::{INSPECTED, inspect_all};
 use crate::locate::Outage;
 use crate::release::Ledger;
 
@@ -81,10 +82,12 @@ impl Catalog {
     /// The entries to show, of those that have been followed.
     pub(super) fn current(&self, entries: Vec<Stored>) -> BoxFuture<'_, Result<Vec<(EntryId, Entry)>>> {
         Box::pin(async move {
+            let overtaken = Box::pin(self.overtaken(&entries)).await?;
+
             let mut current = Vec::new();
             let mut stale = BTreeMap::<SlotId, Vec<Stored>>::new();
             for stored in entries {
-                if stored.is_stale && !stored.is_gone {
+                if (stored.is_stale || overtaken.contains(&stored.id)) && !stored.is_gone {
                     stale.entry(stored.id.0).or_default().push(stored);
                 } else if !stored.is_gone && !stored.is_withdrawn {
                     current.push((stored.id, stored.entry));
@@ -104,6 +107,34 @@ impl Catalog {
             }
             Ok(current)
         })
+    }
+
+    /// The entries whose last version is gone, or has a successor.
+    async fn overtaken(&self, entries: &[Stored]) -> Result<BTreeSet<EntryId>> {
+        let mut probes = BTreeMap::<SlotId, Vec<(Ino, u64)>>::new();
+        for stored in entries.iter().filter(|each| each.version().is_some() && !each.is_stale && !each.is_gone) {
+            let (slot, dir) = stored.id;
+            let last = stored.entry.versions.last().copied().unwrap_or(0);
+            probes.entry(slot).or_default().extend([(dir, last), (dir, last.saturating_add(1))]);
+        }
+
+        let mut overtaken = BTreeSet::new();
+        let client = self.fs.client();
+        for volume in client.volumes().await?.iter().filter(|volume| volume.is_live()) {
+            for some in probes.remove(&volume.slot).unwrap_or_default().chunks(INSPECTED) {
+                let inspect = async {
+                    let volume = client.volume_by_id(volume.id).await?;
+                    Ok::<_, Error>(volume.inspect_versions(self.fs.cred(), some).await?)
+                };
+                let found = Outage::Tolerated.answer(inspect).await?.unwrap_or_default();
+                for (probe, pair) in some.chunks(2).zip(found.chunks(2)) {
+                    if !matches!(pair, [Some(_), None]) {
+                        overtaken.insert((volume.slot, probe[0].0));
+                    }
+                }
+            }
+        }
+        Ok(overtaken)
     }
 
     /// The revision of a stale entry; `None` if the caller has no path to its directory.

@@ -42,6 +42,17 @@ struct Withdrawn {
     withdrawn: Document,
 }
 
+impl Document {
+    /// A withdrawn entry that is stale in every volume, so that readers show it once its path has a version.
+    pub(super) fn placeholder(entry: Entry, directory: Option<Directory>) -> String {
+        Document { entry, directory, source: Some(Source { volume: 0, version: None }) }.withdrawn()
+    }
+
+    fn withdrawn(self) -> String {
+        serde_json::to_string(&Withdrawn { path: (), withdrawn: self }).expect("the keys are strings")
+    }
+}
+
 /// What an entry was described from.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Source {
@@ -149,8 +160,7 @@ impl Stored {
     pub(super) fn withdrawal(&self, volume: VolumeId) -> String {
         let entry = Entry { path: self.listed_at.clone(), title: String::new(), ..self.bare_entry() };
         let source = Some(Source { volume: volume.0, version: None });
-        let withdrawn = Document { entry, directory: self.directory, source };
-        serde_json::to_string(&Withdrawn { path: (), withdrawn }).expect("the keys are strings")
+        Document { entry, directory: self.directory, source }.withdrawn()
     }
 
     fn is_stale_in(&self, volume: &site::Volume) -> bool {

@@ -275,6 +275,14 @@ impl Filled {
         upload.seal(staged.ino, top).await?;
         warnings.extend(register::register(staged, &info, &provenance.identities).await?);
 
+        if last == 0 && visibility == Visibility::Listed {
+            let catalog = Catalog::new(ledger.fs.clone());
+            // Listing the version after the commit reports the cause.
+            if let Err(error) = Box::pin(catalog.announce(&ledger.path, &ledger.volume, ledger.ino, info.kind)).await {
+                tracing::debug!(%error, "the path was not announced");
+            }
+        }
+
         let dir = join(&ledger.path, version);
         consumers::register(&ledger.fs, &staged.origins, &ledger.volume, staged.ino, &dir).await?;
         Box::pin(staged.origins.apply_new(&ledger.fs, &ledger.volume, staged.ino)).await?;

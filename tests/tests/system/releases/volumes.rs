@@ -5,6 +5,7 @@ use weft_client::fs::Fs;
 use weft_client::releases::HeldReleases;
 use weft_client::{Client, Connector, Cred, Ino, Name, SetAttr};
 use weft_dataops::catalog::{Catalog, Search};
+use weft_dataops::release::{Kind, PublishOptions, Releases, Source};
 use weft_tests::Cluster;
 
 #[test]
@@ -280,4 +281,40 @@ async fn the_catalog_follows_a_bare_promotion(cluster: &Cluster, client: &Client
     for dir in ["a", "b", "a"] {
         shell.run(&format!("weft volume promote u0 --as u; weft catalog show /u/{dir}"));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_catalog_shows_what_a_killed_publisher_has_committed() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    let connector = Connector::from_env_or(Some(&cluster.connect()), cluster.credential()).unwrap();
+    let client = connector.connect().await.unwrap();
+    let root = Cred::root();
+    let versions = || shell.json("weft catalog show /m --json")["versions"].clone();
+
+    // Each change of the versions is followed by the entry that a kill before the next step would leave.
+    shell.run("echo 1 >f; weft model publish f /m");
+    let ledger = Fs::new(client.clone(), root.clone()).locate("/m").await.unwrap();
+    for (change, expected) in [("weft model publish f /m", json!([1, 2])), ("weft model retire /m@2", json!([1]))] {
+        shell.run("weft catalog add /m");
+        let before = client.catalog_entries(None).await.unwrap().remove(0).document;
+        shell.run(change);
+        ledger.volume.set_catalog_entry(&root, ledger.found.ino, Some(before)).await.unwrap();
+        assert_eq!(versions(), expected);
+    }
+
+    shell.run("weft model publish f /u; weft model publish f /u --unlisted");
+    assert_eq!(shell.json("weft catalog show /u --json")["versions"], json!([1]));
+
+    // A first publication is polled only until its version exists.
+    let fs = Fs::new(client, root);
+    let source = Source::Local(shell.directory.join("f"));
+    let releases = Releases::new(fs.clone(), Kind::Model);
+    let options = PublishOptions::default();
+    let mut publish = Box::pin(releases.publish(&source, "/first", &options));
+    while !fs.try_exists("/first/1").await.unwrap() {
+        assert!(futures::poll!(&mut publish).is_pending(), "it has not been interrupted");
+    }
+    drop(publish);
+    assert_eq!(shell.json("weft catalog show /first --json")["versions"], json!([1]));
 }
