@@ -333,6 +333,16 @@ def test_a_late_input_closes_consumers_and_reports_a_lost_one(ada, ours, client,
     ours.use().log_inputs(run, inputs)
 
 
+def test_a_late_input_closes_results_of_a_directory_above(ada, ours, experiment, name, run, source, tmp_path):
+    _, inputs = governed_inputs()
+    (tmp_path / "report").write_text("of all runs")
+    weft("model", "publish", tmp_path / "report", f"/models/{name}", "--input", f"/experiments/{experiment}")
+    assert versions(ada.use(), name) == ["1"]
+
+    ours.use().log_inputs(run, inputs)
+    assert versions(ada.use(), name) == []
+
+
 def test_an_older_version_does_not_stand_in_for_a_closed_one(ada, ours, client, experiment, name, source):
     hidden = client.create_run(experiment).info.run_id
     client.log_inputs(hidden, governed_inputs()[1])

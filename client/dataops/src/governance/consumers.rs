@@ -1,4 +1,5 @@
 //! The *consumers* of a run, logged model or version: the results that must inherit the policies that it gets later.
+//! Any other directory has consumers too, since a run may be below it.
 //!
 //! They are in the cluster's index of dependents, so a reader can register one. A consumer registers before it last
 //! asks for its inputs' policies, and an input inherits before it lists its consumers. So at least one sees the other.
@@ -26,7 +27,13 @@ struct Consumer {
     birth: String,
     /// Those that it had inherited when it registered.
     policies: Vec<String>,
+    /// When it registered with a directory outside all products, in seconds by the cluster's clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    time: Option<i64>,
 }
+
+/// Covers the skew between two leaders' clocks. Beyond it, the cluster's search finds the consumer.
+const TIME_MARGIN_S: i64 = 60;
 
 /// Registers the directory `dir`, which is or will be at `path`, with the paths of its origins.
 pub(crate) fn register<'a>(
@@ -42,17 +49,28 @@ pub(crate) fn register<'a>(
         }
 
         let mut inputs: BTreeMap<String, Resolved> = BTreeMap::new();
+        let mut trees = Vec::new();
         for each in &origins.paths {
-            inputs.extend(visible(enclosing_product(fs, each).await)?.flatten());
+            match visible(enclosing_product(fs, each).await)? {
+                Some(Some((path, product))) => drop(inputs.insert(path, product)),
+                Some(None) if origins.trees.contains(each) => {
+                    trees.extend(visible(fs.locate(each).await.map_err(Error::from))?.map(|tree| (each.clone(), tree)));
+                }
+                _ => {}
+            }
         }
-        if inputs.is_empty() || !strict::is_supported(fs).await? {
+        if inputs.is_empty() && trees.is_empty() || !strict::is_supported(fs).await? {
             return Ok(());
         }
 
-        let birth = Birth::from(&volume.getattr(fs.cred(), dir).await.at(path)?).to_string();
+        let attr = volume.getattr(fs.cred(), dir).await.at(path)?;
+        let birth = Birth::from(&attr).to_string();
         let policies = origins.policies.inherited().into_iter().map(|each| each.policy).collect();
-        let mut consumer = Consumer { input: String::new(), path: path.into(), birth, policies };
-        for (name, input) in inputs {
+        let mut consumer = Consumer { input: String::new(), path: path.into(), birth, policies, time: None };
+
+        let products = inputs.into_iter().map(|input| (input, None));
+        for ((name, input), time) in products.chain(trees.into_iter().map(|tree| (tree, Some(attr.ctime.secs)))) {
+            consumer.time = time;
             consumer.input = Birth::from(&input.found).to_string();
             let text = format!("{CONSUMER_PREFIX}{}", serde_json::json!(consumer));
             // `lacking` notices a full list. An input that this user may not read has given it nothing.
@@ -64,6 +82,22 @@ pub(crate) fn register<'a>(
 
 /// The paths of a directory's consumers that may lack one of `policies`, and an error for each that cannot be found.
 pub(crate) async fn lacking(fs: &Fs, path: &str, policies: &[String]) -> Result<Vec<Result<String>>> {
+    lacking_since(fs, path, policies, i64::MIN).await
+}
+
+/// The same for the directories above a product, as far as they were inputs while it existed.
+pub(crate) async fn lacking_above(fs: &Fs, path: &str, policies: &[String]) -> Result<Vec<Result<String>>> {
+    let since = fs.metadata(path).await?.btime.secs.saturating_sub(TIME_MARGIN_S);
+    let path = canonicalize(fs, path).await?;
+
+    let mut found = Vec::new();
+    for (end, _) in path.rmatch_indices('/') {
+        found.extend(visible(lacking_since(fs, &path[..end.max(1)], policies, since).await)?.unwrap_or_default());
+    }
+    Ok(found)
+}
+
+async fn lacking_since(fs: &Fs, path: &str, policies: &[String], since: i64) -> Result<Vec<Result<String>>> {
     let dir = fs.locate(path).await?;
     let input = Birth::from(&dir.found).to_string();
     let all = dir.volume.dependents(fs.cred(), dir.found.ino).await.at(path)?;
@@ -78,7 +112,8 @@ pub(crate) async fn lacking(fs: &Fs, path: &str, policies: &[String]) -> Result<
             found.push(Err(Error::Corrupt(format!("the record of a result of {path} is damaged"))));
             continue;
         };
-        if consumer.input == input && !policies.iter().all(|policy| consumer.policies.contains(policy)) {
+        let is_current = consumer.input == input && consumer.time.is_none_or(|time| time >= since);
+        if is_current && !policies.iter().all(|policy| consumer.policies.contains(policy)) {
             found.push(consumer.confirm(fs).await);
         }
     }

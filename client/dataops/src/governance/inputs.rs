@@ -39,6 +39,8 @@ pub(crate) struct Origins {
     pub(crate) ambiguous: BTreeSet<String>,
     /// Where the result registers as a [consumer](super::consumers).
     pub(crate) paths: BTreeSet<String>,
+    /// Those of `paths` that are directories, and count with all that is below them.
+    pub(crate) trees: BTreeSet<String>,
     /// See [`ResolvedOrigins::locations`].
     pub(crate) locations: BTreeSet<String>,
     batches: Vec<Batch>,
@@ -163,6 +165,9 @@ impl Origins {
             self.add_path(fs, path, input).await?;
             let top = fs.locate(path).await?;
             self.record(&top.volume, input, path).trees.insert(top.found.ino);
+            if top.found.kind == Kind::Directory {
+                self.trees.insert(path.into());
+            }
             if !has_subdirectories(&top) {
                 return Ok(());
             }

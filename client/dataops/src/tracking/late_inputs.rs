@@ -1,7 +1,7 @@
 //! Passes the strict policies of a run's new input on to the run's earlier results, by a breadth-first search.
 //!
-//! The index of dependents lacks some results, such as those of older clients. Only a search of all volumes finds these,
-//! so the cluster is asked for one: a deferred one unless they are likely, or this search fails.
+//! Clients of Weft 0.2.1 and earlier do not enter their results in the index of dependents. Only a search of all volumes
+//! finds these, so the cluster is asked for one: a deferred one unless they are likely, or this search fails.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -30,6 +30,8 @@ struct Search {
     seen: BTreeSet<(String, Vec<String>)>,
     /// The pairs that have been queued again.
     postponed: BTreeSet<(String, String)>,
+    /// Whether the consumers of the directories above a result count too.
+    looks_above: bool,
     errors: Vec<Error>,
     /// One of the errors is about a result that exists, and lacks a policy.
     has_open_result: bool,
@@ -63,12 +65,13 @@ impl Tracking {
     }
 
     async fn cover_or_report(&self, dir: &Dir, run: &Run, policies: &BTreeSet<String>) -> Result<()> {
-        let Search { mut errors, has_open_result, .. } = Box::pin(self.cover_indexed(&dir.path)).await;
+        let unindexed = Box::pin(self.unindexed(dir, run.id)).await?;
+        let Search { mut errors, has_open_result, .. } = Box::pin(self.cover_indexed(&dir.path, unindexed)).await;
         if let Some(at) = errors.iter().position(Error::is_transient) {
             return Err(errors.swap_remove(at));
         }
         if errors.is_empty() {
-            return Box::pin(self.report_unindexed(dir, run, policies)).await;
+            return Box::pin(self.report_unindexed(dir, run, policies, unindexed)).await;
         }
         if !has_open_result && self.was_searched(run, policies).await? {
             return Ok(());
@@ -85,7 +88,13 @@ impl Tracking {
     }
 
     /// Reports each policy once: later results inherit it when they are made.
-    async fn report_unindexed(&self, dir: &Dir, run: &Run, policies: &BTreeSet<String>) -> Result<()> {
+    async fn report_unindexed(
+        &self,
+        dir: &Dir,
+        run: &Run,
+        policies: &BTreeSet<String>,
+        unindexed: Unindexed,
+    ) -> Result<()> {
         let attached = governing(&self.fs, &dir.path).await?.attached;
         let mut new = policies - &run.covered_policies;
         new.retain(|policy| !run.reported_policies.contains(policy) && !attached.contains(policy));
@@ -93,7 +102,7 @@ impl Tracking {
             return Ok(());
         }
 
-        match Box::pin(self.unindexed(dir, run.id)).await? {
+        match unindexed {
             Unindexed::None => {}
             Unindexed::Unlikely => {
                 for policy in &new {
@@ -160,8 +169,9 @@ impl Tracking {
         Ok(())
     }
 
-    async fn cover_indexed(&self, run: &str) -> Search {
-        let mut search = Search::default();
+    async fn cover_indexed(&self, run: &str, unindexed: Unindexed) -> Search {
+        // A directory above a run without output has passed on nothing of it.
+        let mut search = Search { looks_above: unindexed != Unindexed::None, ..Search::default() };
         let added = Box::pin(self.add_results(run, &mut search)).await;
         search.errors.extend(added.err());
 
@@ -199,7 +209,11 @@ impl Tracking {
             return Ok(());
         }
 
-        for consumer in consumers::lacking(&self.fs, dir, &policies).await? {
+        let mut lacking = consumers::lacking(&self.fs, dir, &policies).await?;
+        if search.looks_above {
+            lacking.extend(Box::pin(consumers::lacking_above(&self.fs, dir, &policies)).await?);
+        }
+        for consumer in lacking {
             match consumer {
                 Ok(path) => search.left.push_back((dir.to_string(), path)),
                 Err(error) => search.errors.push(error),
