@@ -110,6 +110,23 @@ fn links_are_recorded_without_a_policy_and_all_are_followed_under_a_strict_one()
 }
 
 #[test]
+fn a_governor_decides_on_a_result_whose_input_cannot_be_identified() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let intern = user(&admin, "intern");
+    admin.run(
+        "echo 1 >f; weft dataset publish f /loans; weft model publish f /m --input file:///gone/other.csv
+        weft policy create risk --read r:admin --write r:admin; weft policy attach risk /loans",
+    );
+
+    admin.fails("weft policy set risk --strict", "/m@1 stays open");
+    admin.run("weft policy set risk --strict --orphans skip");
+    intern.run("weft cat /m/1/f");
+    admin.run("weft policy set risk --strict --orphans restrict");
+    intern.fails("weft cat /m/1/f", "ermission denied");
+}
+
+#[test]
 fn an_input_may_begin_inside_a_result_or_in_an_unattached_volume() {
     let cluster = Cluster::start_secure(1);
     let admin = cluster.shell();

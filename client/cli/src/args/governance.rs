@@ -60,7 +60,7 @@ pub(crate) enum PolicyCommand {
         /// Also govern the releases, runs and endpoints that are derived from its data
         #[arg(long)]
         strict: bool,
-        /// For results with an input version that is deleted or at another site: fail, restrict or skip
+        /// For results whose lineage is unknown: fail, restrict or skip
         #[arg(long, value_name = "ACTION", value_parser = orphans, requires = "strict")]
         orphans: Option<Orphans>,
     },
@@ -88,7 +88,7 @@ pub(crate) enum PolicyCommand {
         /// Also govern the releases, runs and endpoints that are derived from its data, including existing ones
         #[arg(long, conflicts_with = "no_strict")]
         strict: bool,
-        /// For results with an input version that is deleted or at another site: fail, restrict or skip
+        /// For results whose lineage is unknown: fail, restrict or skip
         #[arg(long, value_name = "ACTION", value_parser = orphans, requires = "strict")]
         orphans: Option<Orphans>,
         /// Stop passing it on from its paths. What has inherited it keeps it
@@ -120,7 +120,7 @@ pub(crate) enum PolicyCommand {
         name: String,
         /// A path in the cluster
         path: String,
-        /// For results with an input version that is deleted or at another site: fail, restrict or skip
+        /// For results whose lineage is unknown: fail, restrict or skip
         #[arg(long, value_name = "ACTION", value_parser = orphans)]
         orphans: Option<Orphans>,
         /// Only list the releases, runs and logged models that would inherit it

@@ -10,7 +10,7 @@ use tokio::process::Command;
 use weft_client::fs::Fs;
 use weft_client::governance::Change;
 use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Credential};
-use weft_dataops::governance::strict::{self, Orphans};
+use weft_dataops::governance::strict;
 use zeroize::Zeroizing;
 
 use crate::failure::{Doing, Failure};
@@ -31,8 +31,6 @@ pub(super) struct Job {
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) enum Task {
     Search,
-    /// It does not fail on orphans, so the status reports them only until a governor has seen them.
-    DeferredSearch,
     /// Makes the cluster's status report the policy, after a deferred search has failed.
     Report,
 }
@@ -71,7 +69,7 @@ impl Job {
         match self.task {
             // The search may have failed because no child can start.
             Task::Report => Box::pin(self.connect_and_work(credential)).await,
-            Task::Search | Task::DeferredSearch => self.run_in_child(credential).await,
+            Task::Search => self.run_in_child(credential).await,
         }
     }
 
@@ -97,8 +95,7 @@ impl Job {
         let fs = Fs::new(client, Cred::root());
 
         let result = match self.task {
-            Task::Search => self.search(&fs, Orphans::Fail).await,
-            Task::DeferredSearch => self.search(&fs, Orphans::Skip).await,
+            Task::Search => self.search(&fs).await,
             Task::Report => {
                 let change = Change::MarkUncovered { policy: self.policy.clone() };
                 fs.client().govern(change).await.doing("report the policy")
@@ -107,9 +104,9 @@ impl Job {
         result.and(connect::close(fs.client()).await)
     }
 
-    async fn search(&self, fs: &Fs, orphans: Orphans) -> Result<(), Failure> {
+    async fn search(&self, fs: &Fs) -> Result<(), Failure> {
         let policy = &self.policy;
-        let done = Box::pin(strict::cover_unattended(fs, policy, self.events, orphans)).await.doing("search")?;
+        let done = Box::pin(strict::cover_unattended(fs, policy, self.events)).await.doing("search")?;
         for text in done.problems.iter().take(MAX_LOGGED).chain(done.warnings.iter().rev().take(MAX_LOGGED)) {
             tracing::warn!(%policy, "{}", text.escape_debug());
         }

@@ -51,11 +51,7 @@ pub(crate) async fn run(groups: Arc<Groups>, addr: String) {
         let Some((_, search)) = next else { continue };
 
         let schedule = schedules.entry(search.policy.clone()).or_default();
-        let task = match search.is_deferred {
-            false => Task::Search,
-            true if schedule.has_failed() => Task::Report,
-            true => Task::DeferredSearch,
-        };
+        let task = if search.is_deferred && schedule.has_failed() { Task::Report } else { Task::Search };
         let job = Job { addr: addr.clone(), policy: search.policy, events: search.events, task };
         let result = execute(&groups, &job).await;
         if let Err(failure) = &result {

@@ -29,7 +29,7 @@ impl Schedule {
         } else if events == self.last_events {
             backoff
         } else {
-            // A search that fails on an orphan still restricts the other results.
+            // A search that fails on one result still restricts the other results.
             backoff.min(DEFERRED_INTERVAL)
         };
         self.last_end.map_or(earliest, |end| earliest.max(end + pause))

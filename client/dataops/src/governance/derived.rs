@@ -27,6 +27,8 @@ use crate::release::whereabouts::KeptFiles;
 use crate::release::{Input, Provenance, ReleaseId};
 use crate::tracking::Dataset;
 
+const MAX_NAMED_ORPHANS: usize = 100;
+
 /// The keys of a manifest, a run and a logged model that name inputs.
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -73,10 +75,18 @@ enum Source {
     Possible(usize),
     /// Governed data that a local path or URL may have meant. The product is an orphan.
     Namesake(String),
-    /// Any other location that cannot be identified.
+    /// Any other location that cannot be identified. The product is an orphan.
     Uncertain(String),
+    /// The source of a version that has not recorded it. The product is an orphan.
+    Unrecorded,
     /// With the cause.
     Unknown(String),
+}
+
+impl Source {
+    fn makes_orphan(&self) -> bool {
+        !matches!(self, Source::Node(_) | Source::Governed(_) | Source::Tree(_) | Source::Unknown(_))
+    }
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -144,6 +154,7 @@ pub(super) fn find<'a>(
             own.extend(node.origins().flat_map(|origin| graph.of_origin(origin)));
             own.extend(graph.possible_bases(node));
             own.extend(graph.of_restored(node));
+            own.extend(node.lacks_record().then_some(Source::Unrecorded));
         }
 
         let mut found = graph.search(&sources, orphans);
@@ -390,15 +401,18 @@ impl Graph<'_> {
             let restricts_orphan = orphans == Orphans::Restrict && !is_governed[at];
             for source in own {
                 match source {
-                    Source::Missing(_) | Source::Namesake(_) | Source::Possible(_) if !restricts_orphan => {}
+                    _ if source.makes_orphan() && !restricts_orphan => {}
                     Source::Node(input) | Source::Possible(input) if is_governed[*input] => {
                         queue.push_back((at, self.nodes[*input].name()))
                     }
                     Source::Node(input) | Source::Possible(input) => users[*input].push(at),
                     Source::Governed(path) => queue.push_back((at, path.clone())),
                     Source::Tree(dir) => trees.entry(dir.as_str()).or_default().push(at),
-                    Source::Missing(id) | Source::Namesake(id) => queue.push_back((at, id.clone())),
-                    Source::Uncertain(_) | Source::Unknown(_) => {}
+                    Source::Missing(id) | Source::Namesake(id) | Source::Uncertain(id) => {
+                        queue.push_back((at, id.clone()))
+                    }
+                    Source::Unrecorded => queue.push_back((at, "its unrecorded source".into())),
+                    Source::Unknown(_) => {}
                 }
             }
         }
@@ -450,23 +464,13 @@ impl Graph<'_> {
         is_closed: impl Fn(usize) -> bool,
         found: &mut Coverage,
     ) {
-        let mut unrecorded = Vec::new();
-        let mut uncertain = Vec::new();
+        let mut open = Vec::new();
         for (at, node) in self.nodes.iter().enumerate() {
             if is_closed(at) || self.has_inherited(at) {
                 continue;
             }
             if let Some(Source::Unknown(why)) = sources[at].iter().find(|each| matches!(each, Source::Unknown(_))) {
                 found.problems.push(format!("{} was not examined: {why}", node.name()));
-            }
-            if let Some(Source::Uncertain(path)) = sources[at].iter().find(|each| matches!(each, Source::Uncertain(_)))
-            {
-                uncertain.push(format!("{} ({path})", node.name()));
-                found.doubtful.insert(node.product.dir);
-            }
-            if node.lacks_record() {
-                unrecorded.push(node.name());
-                found.doubtful.insert(node.product.dir);
             }
 
             let cause = sources[at].iter().find_map(|source| match source {
@@ -477,33 +481,34 @@ impl Graph<'_> {
                 Source::Possible(input) if is_closed(*input) => {
                     Some(format!("it has not recorded whether it was made from {}", self.nodes[*input].name()))
                 }
+                Source::Uncertain(path) => Some(format!("its input ({path}) cannot be identified")),
+                Source::Unrecorded => Some("the Weft that published it did not record its source".into()),
                 _ => None,
             });
-            let Some(cause) = cause else { continue };
-            let open = format!("{} stays open, since {cause}", node.name());
-            if orphans == Orphans::Skip {
-                found.warnings.push(open);
+            if let Some(cause) = cause {
+                open.push(format!("{} stays open, since {cause}", node.name()));
                 found.doubtful.insert(node.product.dir);
-            } else {
-                found.problems.push(format!("{open}: add `--orphans restrict` or `--orphans skip`"));
             }
         }
 
-        found.warnings.extend(self.warning("versions that have not recorded their source", &unrecorded));
-        found.warnings.extend(self.warning("results with an input that cannot be identified", &uncertain));
-    }
-
-    fn warning(&self, kind: &str, names: &[String]) -> Option<String> {
-        const MAX_NAMED: usize = 20;
-        if names.is_empty() {
-            return None;
+        if open.is_empty() {
+            return;
+        }
+        if open.len() > MAX_NAMED_ORPHANS {
+            let rest = open.drain(MAX_NAMED_ORPHANS..).count();
+            open.push(format!("so do {rest} more results, which `--dry-run --orphans restrict` lists"));
         }
 
-        let mut list = names[..names.len().min(MAX_NAMED)].join(", ");
-        if names.len() > MAX_NAMED {
-            list = format!("{list} and {} more", names.len() - MAX_NAMED);
+        if orphans == Orphans::Skip {
+            found.warnings.extend(open);
+        } else {
+            found.problems.extend(open);
+            found.problems.push(format!(
+                "add `--orphans restrict` to let them all inherit policy {}, or attach it to those that hold its data \
+                 and add `--orphans skip`",
+                self.policy
+            ));
         }
-        Some(format!("{kind} stay open; attach policy {} to any that holds its data: {list}", self.policy))
     }
 }
 

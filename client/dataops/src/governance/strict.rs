@@ -17,8 +17,8 @@ use crate::path;
 
 const CONCURRENCY: usize = 16;
 
-/// What becomes of an *orphan*: a result with an input that is deleted, at another site, or of an unknown version. It
-/// may be derived from governed data.
+/// What becomes of an *orphan*: a result whose source is not recorded, or with an input that is deleted, at another site,
+/// or cannot be identified. It may be derived from governed data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Orphans {
@@ -41,7 +41,7 @@ pub struct Coverage {
     pub volumes: Vec<String>,
     /// Everything that could not be examined or restricted, each with the cause.
     pub problems: Vec<String>,
-    /// The [orphans](Orphans) that were skipped, and the results whose source or local input is unknown, and the other sites that may have results.
+    /// The [orphans](Orphans) that were skipped, and the other sites that may have results.
     pub warnings: Vec<String>,
     /// The results that stay open although their lineage is unknown.
     #[serde(skip)]
@@ -135,12 +135,13 @@ pub fn cover<'a>(fs: &'a Fs, name: &'a str, orphans: Orphans) -> BoxFuture<'a, R
 }
 
 /// As [`cover`], for the cluster's own search after this many `events`. A tenant's users can start it, so their policy
-/// restricts nothing outside their volumes: such a result is a problem.
-pub async fn cover_unattended(fs: &Fs, name: &str, events: u64, orphans: Orphans) -> Result<Coverage> {
+/// restricts nothing outside their volumes: such a result is a problem. The status reports orphans until a governor has
+/// decided on them.
+pub async fn cover_unattended(fs: &Fs, name: &str, events: u64) -> Result<Coverage> {
     let known = governance(fs).await?;
     let tenant = known.rules.policy(name).ok_or_else(|| policies::missing(name))?.tenant;
 
-    let done = restrict_derived(fs, name, orphans, (tenant.0 != 0).then_some(tenant)).await?;
+    let done = restrict_derived(fs, name, Orphans::Skip, (tenant.0 != 0).then_some(tenant)).await?;
     record_search(fs, name, Some(events), &done).await?;
     Ok(done)
 }
