@@ -10,9 +10,10 @@ use weft_core::governance::{Right, service_account};
 use weft_core::ids::{Epoch, Ino, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::name::Name;
+use weft_core::namespace::flags::Flags;
 use weft_core::namespace::labels::Guard;
 use weft_core::namespace::op::{Op, WriteBackItem};
-use weft_core::namespace::query::Query;
+use weft_core::namespace::query::{Answer, Query};
 use weft_core::namespace::switch::Source;
 use weft_core::refusal::Refusal;
 use weft_core::view::ViewError;
@@ -156,6 +157,22 @@ impl Request<'_> {
             } else if self.reports_reads {
                 note.action = action::OPEN;
             }
+        }
+    }
+
+    /// Records the sealed files in an answer that no policy governs, for a client that reports no reads.
+    pub(super) fn note_release_reads(&self, group: &Group, query: &Query, answer: &Answer) {
+        let files = match answer {
+            _ if self.reports_reads || self.gateway => return,
+            Answer::Map { attr, .. } => vec![attr],
+            Answer::Contents { files, .. } => files.iter().map(|(attr, _)| attr).collect(),
+            _ => return,
+        };
+
+        let epoch = if let Query::At { epoch, .. } = query { Some(*epoch) } else { None };
+        for file in files.into_iter().filter(|file| file.flags().has(Flags::SEALED)) {
+            let target = Target { epoch, ino: file.ino, name: None };
+            self.note(group, &Note { target, right: Right::Read, action: action::READ, policies: String::new() });
         }
     }
 

@@ -217,6 +217,9 @@ impl Request<'_> {
             answer.as_ref().err(),
         );
         let mut answer = answer?;
+        if verdict.as_ref().is_none_or(|verdict| verdict.notes.is_empty()) {
+            self.note_release_reads(group, query, &answer);
+        }
         let Some(verdict) = verdict else { return Ok(weft_proto::convert::query_reply(&answer)) };
         if verdict.withhold_data
             && let Answer::Map { extents, more_from, .. } = &mut answer

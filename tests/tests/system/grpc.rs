@@ -37,6 +37,15 @@ except grpc.RpcError as error:
     assert error.code() == grpc.StatusCode.UNAUTHENTICATED, error
 "#;
 
+const READ_RELEASE: &str = r#"
+import io, pathlib, sys, meta_pb2, weft_grpc
+session = weft_grpc.Session(sys.argv[1], pathlib.Path(sys.argv[2]), "root")
+for name in b"rows", b"1":
+    weft_grpc.ROOT_INODE = session.query(lookup=meta_pb2.Lookup(parent=weft_grpc.ROOT_INODE, name=name)).found.inode.ino
+session.read(b"local", io.BytesIO())
+session.close()
+"#;
+
 fn text(path: &Path) -> &str {
     path.to_str().expect("a UTF-8 path")
 }
@@ -80,6 +89,13 @@ fn python_writes_and_reads_a_file_over_tls() {
     cluster.weft(&["put", text(&dir.join("local")), "/from-cli"]);
     python(&script(0, ["get", "from-cli", "back-too"]));
     assert!(std::fs::read(dir.join("back-too")).expect("the copy") == content);
+
+    // The script reports no reads, so the leader records those of a release by itself.
+    cluster.weft(&["dataset", "publish", text(&dir.join("local")), "/rows"]);
+    python(&["-c", READ_RELEASE, nodes[0], text(&credential)]);
+    weft_tests::wait_for("the record", || {
+        cluster.weft(&["audit", "--path", "/rows", "--user", "script"]).contains("/rows/1/local")
+    });
 
     let other = cluster.start_beside();
     python(&["-c", STANDARD_SERVICES, nodes[0], text(&credential), text(other.credential().expect("a credential"))]);
