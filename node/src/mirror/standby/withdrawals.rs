@@ -1,7 +1,9 @@
 //! Hands this cluster's [withdrawals](weft_core::image::withdrawals) to its source, before a round can discard them.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
+use bytes::Bytes;
 use weft_core::ids::{GroupId, SpaceId};
 use weft_core::image::withdrawals::Withdrawal;
 use weft_core::image::{Description, END, ImageAsk, ImageReply, Part, START, unreplicated};
@@ -36,20 +38,26 @@ pub(super) async fn hand_over(images: &Images, system: &Group, source: &Source) 
     Ok(())
 }
 
-/// Refuses an image that would undo an erasure, as when a site is below feature level 12.
+/// Refuses an image that would undo an erasure or a revocation, as when a site is below feature level 12.
 pub(super) async fn check_kept(system: &Group, source: &Source, export: &Export<'_, Source>) -> Result<(), Refusal> {
+    if system.cluster_level().min(export.survey().cluster.level) < FeatureLevel::REFERENCES {
+        let theirs = read_table(export, unreplicated::users()).await?;
+        let revived = system.read(|view| unreplicated::revived(view, &theirs)).await?;
+        if let Some(first) = revived.first() {
+            let why = format!(
+                "following site {} would undo the revocation of user {first} ({} in all): revoke it there too",
+                source.name,
+                revived.len()
+            );
+            return Err(Refusal::Invalid { why });
+        }
+    }
+
     if system.read(unreplicated::erasures).await?.is_empty() {
         return Ok(());
     }
 
-    let mut theirs = BTreeMap::new();
-    let mut left = unreplicated::table();
-    while left.start < left.end {
-        let page = export.read(GroupId::SYSTEM, &Part::Cluster, &left.start, &left.end).await?;
-        theirs.extend(page.records);
-        left.start = page.end;
-    }
-
+    let theirs = read_table(export, unreplicated::table()).await?;
     let missing = system.read(|view| unreplicated::missing(view, &theirs)).await?;
     let Some(first) = missing.first() else { return Ok(()) };
     let why = format!(
@@ -61,6 +69,16 @@ pub(super) async fn check_kept(system: &Group, source: &Source, export: &Export<
         missing.len()
     );
     Err(Refusal::Invalid { why })
+}
+
+async fn read_table(export: &Export<'_, Source>, mut left: Range<Bytes>) -> Result<BTreeMap<Bytes, Bytes>, Refusal> {
+    let mut records = BTreeMap::new();
+    while left.start < left.end {
+        let page = export.read(GroupId::SYSTEM, &Part::Cluster, &left.start, &left.end).await?;
+        records.extend(page.records);
+        left.start = page.end;
+    }
+    Ok(records)
 }
 
 async fn send(source: &Source, space: SpaceId, list: Vec<Withdrawal>) -> Result<(), Refusal> {
