@@ -109,7 +109,9 @@ impl Error {
 
     /// Whether the object does not exist, or was removed after it had been looked up.
     pub(crate) fn is_gone(&self) -> bool {
-        matches!(self, Error::NotFound(_)) || matches!(self.refusal(), Some(Refusal::NoEntry | Refusal::NoInode { .. }))
+        use Refusal::{NoEntry, NoInode, NoSnapshot};
+        matches!(self, Error::NotFound(_))
+            || matches!(self.refusal(), Some(NoEntry | NoInode { .. } | NoSnapshot { .. }))
     }
 
     /// Whether the client's session has ended, and its locks with it.
@@ -119,18 +121,10 @@ impl Error {
 
     /// Whether the cluster has answered that a path leads to nothing of the expected kind.
     pub(crate) fn is_absent(&self) -> bool {
-        use Refusal::{BadName, IsDirectory, NameTooLong, NoSlot, NoSnapshot, NotDirectory, TooDeep};
+        use Refusal::{BadName, IsDirectory, NameTooLong, NoSlot, NotDirectory, TooDeep};
         let leads_nowhere = matches!(
             self.refusal(),
-            Some(
-                BadName
-                    | IsDirectory { .. }
-                    | NameTooLong { .. }
-                    | NoSlot { .. }
-                    | NoSnapshot { .. }
-                    | NotDirectory { .. }
-                    | TooDeep
-            )
+            Some(BadName | IsDirectory { .. } | NameTooLong { .. } | NoSlot { .. } | NotDirectory { .. } | TooDeep)
         );
         leads_nowhere || self.is_gone()
     }

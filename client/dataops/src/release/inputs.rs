@@ -12,7 +12,7 @@ use weft_core::access::principal::NOBODY;
 use weft_core::namespace::snapshot::pin_name;
 
 use super::ledger::Ledger;
-use super::{Info, Kind, Ref, Reference};
+use super::{Info, Kind, Ref, Reference, pins};
 use crate::error::{At, Error, Result, optional};
 use crate::mount;
 use crate::path::{self, split};
@@ -115,12 +115,19 @@ pub(super) async fn resolve(fs: &Fs, given: &str, pin_id: u64) -> Result<Input> 
 
 async fn resolve_in_cluster(fs: &Fs, given: &str, pin_id: u64) -> Result<Input> {
     let given = path::normalize(given)?;
-    let Some(path) = optional(path::canonicalize(fs, &given).await)? else {
-        if !split(&given).1.contains('@') {
-            return Err(Error::NotFound(format!("the input {given} does not exist in the cluster")));
+    let path = match optional(path::canonicalize(fs, &given).await)? {
+        Some(path) => path,
+        None if split(&given).1.contains('@') => {
+            let Reference { path, at } = given.parse()?;
+            let ledger = Ledger::open(fs, &path).await?;
+            let release = ledger.release(&at).await?;
+            if ledger.volume.is_live() {
+                return Ok(Input::Release(release.id()));
+            }
+            // Only its snapshot keeps this version.
+            release.directory()
         }
-        let Reference { path, at } = given.parse()?;
-        return release(fs, &path, &at).await;
+        None => return Err(Error::NotFound(format!("the input {given} does not exist in the cluster"))),
     };
 
     // Go up to the root of the volume, unless the path is in a release.
@@ -140,6 +147,7 @@ async fn resolve_in_cluster(fs: &Fs, given: &str, pin_id: u64) -> Result<Input> 
     };
 
     let volume = root.info().name.clone();
+    pins::check_can_keep(fs, &root, &path).await?;
     if root.is_live() {
         let snapshot = pin_name(uid_in(fs, &root).await?, pin_id).to_string();
         let snapshot_path = path::normalize(&format!("{dir}/.snapshot/{snapshot}/{}", &path[dir.len()..]))?;

@@ -10,6 +10,7 @@ use weft_core::access::principal::NOBODY;
 use weft_core::governance::hints::Birth;
 
 use super::Input;
+use super::erase::permitted;
 use super::identity::Identities;
 use super::inputs::{is_pin_of, parse_pin, snapshots};
 use super::ledger::Ledger;
@@ -65,12 +66,40 @@ pub(super) fn take<'a>(
     })
 }
 
+/// Fails for files that neither a pin nor a hold could keep.
+pub(super) async fn check_can_keep(fs: &Fs, volume: &Volume, input: &str) -> Result<()> {
+    let live = fs.client().volume_by_id(volume.id()).await?;
+    let mirror = permitted(live.mirror_state(fs.cred()).await.at(input))?.and_then(|state| state.target);
+    if !mirror.is_some_and(|mirror| mirror.follows()) {
+        return Ok(());
+    }
+
+    let shown = &volume.info().name;
+    if volume.is_live() {
+        return Err(in_mirror(shown));
+    }
+    // Other users are refused when the hold is taken.
+    if fs.client().sees_lazy_mirrors().await? && live.lazy_status().await.at(input)?.is_some() {
+        return Err(in_lazy_mirror(shown, input));
+    }
+    Ok(())
+}
+
+fn in_mirror(volume: &str) -> Error {
+    Error::Invalid(format!("volume {volume} is a mirror, so its files cannot be pinned: {REMEDY}"))
+}
+
+fn in_lazy_mirror(volume: &str, input: &str) -> Error {
+    Error::Invalid(format!(
+        "{input} cannot be kept, since volume {volume} is a lazy mirror, which drops its snapshots: {REMEDY}"
+    ))
+}
+
 async fn pin(staged: &Staged, volume: &Volume, id: u64, what: &str) -> Result<()> {
     let cred = staged.ledger.fs.cred();
     let pinned = volume.pin(cred, id).await;
     if pinned.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored)) {
-        let shown = &volume.info().name;
-        return Err(Error::Invalid(format!("volume {shown} is a mirror, so its files cannot be pinned: {REMEDY}")));
+        return Err(in_mirror(&volume.info().name));
     }
     pinned.at(what)?;
     volume.hold_pin(cred, id, staged.identity().await?).await.at(what)
@@ -85,8 +114,7 @@ async fn hold(staged: &Staged, volume: &Volume, snapshot: &Snapshot, input: &str
     let ino = fs.locate(input).await?.found.ino;
     let held = volume.hold_snapshot(cred, snapshot, ino, staged.identity().await?).await;
     if held.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored)) {
-        let why = format!("{shown} is in a lazy mirror, which drops it with the source's next change");
-        return Err(Error::Invalid(format!("the files of {input} cannot be kept, since {why}: {REMEDY}")));
+        return Err(in_lazy_mirror(&volume.info().name, input));
     }
     if held.at(input)? {
         return Ok(None);

@@ -119,6 +119,10 @@ impl<'a> Wanted<'a> {
         let other = named.volume.info();
         let is_copy = named.found.ino == self.dir && self.born.is_none_or(|born| born == named.found.btime);
         let were_promoted_together = other.slot > own.slot && user.id() == own.id;
-        Ok(is_copy && other.space == own.space && !named.volume.is_same(volume) && !were_promoted_together)
+        Ok(is_copy
+            && named.volume.is_live()
+            && other.space == own.space
+            && !named.volume.is_same(volume)
+            && !were_promoted_together)
     }
 }

@@ -318,3 +318,19 @@ async fn the_catalog_shows_what_a_killed_publisher_has_committed() {
     drop(publish);
     assert_eq!(shell.json("weft catalog show /first --json")["versions"], json!([1]));
 }
+
+#[test]
+fn a_version_that_is_named_in_a_snapshot_is_kept_by_that_snapshot() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run(
+        "weft volume create v; echo rows >f; weft dataset publish f /v/d; weft snapshot create v@s; weft snapshot create v@t
+        weft model publish f /m --input /v/.snapshot/s/d@1; weft dataset publish weft:/v/.snapshot/t/d@1 /copy
+        weft dataset retire /v/d@1; weft model publish f /m --input /v/.snapshot/s/d@latest",
+    );
+    shell.fails("weft snapshot delete v@s", "protected");
+    assert!(!shell.run("weft lineage /m@1; weft lineage /m@2").contains("MISSING"));
+
+    // An origin is only recorded.
+    assert!(shell.run("weft snapshot delete v@t; weft lineage /copy@1").contains("MISSING"));
+}
