@@ -337,10 +337,37 @@ def test_a_late_input_closes_results_of_a_directory_above(ada, ours, experiment,
     _, inputs = governed_inputs()
     (tmp_path / "report").write_text("of all runs")
     weft("model", "publish", tmp_path / "report", f"/models/{name}", "--input", f"/experiments/{experiment}")
-    assert versions(ada.use(), name) == ["1"]
+    weft("model", "publish", f"weft:/experiments/{experiment}/runs", f"/models/{name}")
+    assert sorted(versions(ada.use(), name)) == ["1", "2"]
 
     ours.use().log_inputs(run, inputs)
     assert versions(ada.use(), name) == []
+
+
+def test_a_further_input_under_the_same_policy_searches_nothing(client, name, run):
+    _, inputs = governed_inputs()
+    client.log_inputs(run, inputs)
+    client.log_metric(run, "loss", 1)
+    client.log_text(run, "first", "model/weights")
+    client.create_model_version(name, f"runs:/{run}/model", run_id=run)
+    client.delete_model_version(name, "1")
+    client.set_terminated(run)
+
+    client.log_inputs(run, inputs)
+    assert "weft.warning" not in client.get_run(run).data.tags
+
+
+def test_nested_runs_inherit_from_their_parent(ada, client, experiment, run):
+    nested = {"mlflow.parentRunId": run}
+    earlier = client.create_run(experiment, tags=nested).info.run_id
+    client.log_inputs(run, governed_inputs()[1])
+    later = client.create_run(experiment, tags=nested).info.run_id
+    adopted = client.create_run(experiment).info.run_id
+    client.set_tag(adopted, "mlflow.parentRunId", later)
+
+    for child in earlier, later, adopted:
+        with refused(DENIED):
+            ada.use().get_run(child)
 
 
 def test_an_older_version_does_not_stand_in_for_a_closed_one(ada, ours, client, experiment, name, source):

@@ -135,7 +135,11 @@ fn inputs_of(mut bytes: Vec<u8>) -> Result<String, String> {
         return Err("it has a newer format".into());
     }
 
+    let parent = document["tags"]["mlflow.parentRunId"].as_str().map(Value::from);
     keep(&mut document, KEYS);
+    if let Some(parent) = parent {
+        document["parent_run"] = parent;
+    }
     if let Some(files) = files {
         document["fingerprints"] = Value::from(files);
     }

@@ -127,6 +127,22 @@ fn a_governor_decides_on_a_result_whose_input_cannot_be_identified() {
 }
 
 #[test]
+fn the_cluster_examines_the_shared_results_that_a_tenants_governor_cannot() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        "echo 1 >f; weft dataset publish f /loans; weft policy create risk --read r:admin --write r:admin
+        weft policy attach risk /loans; weft tenant create acme; weft volume create av --tenant acme
+        weft user add gina --tenant acme --role governance --uids '*' --out gina",
+    );
+
+    let gina = admin.clone().with("WEFT_CREDENTIAL", admin.directory.join("gina"));
+    gina.run("weft mkdir /av/y; weft policy create own --read u:gina --write u:gina --strict");
+    assert!(gina.run("weft policy attach own /av/y 2>&1").contains("the cluster searches those"));
+    weft_tests::wait_for("the search", || admin.run("weft audit --user weft.cluster").contains("policy-covered"));
+}
+
+#[test]
 fn an_input_may_begin_inside_a_result_or_in_an_unattached_volume() {
     let cluster = Cluster::start_secure(1);
     let admin = cluster.shell();

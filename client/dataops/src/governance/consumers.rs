@@ -14,7 +14,7 @@ use weft_core::governance::hints::Birth;
 use weft_core::governance::releases::{CONSUMER_PREFIX, MAX_CONSUMERS_BYTES};
 
 use super::inputs::Origins;
-use super::strict;
+use super::{now_s, strict};
 use crate::error::{At, Error, Result, optional, visible};
 use crate::path::{canonicalize, components, join};
 use crate::tracking::{ModelId, RunId};
@@ -27,13 +27,13 @@ struct Consumer {
     birth: String,
     /// Those that it had inherited when it registered.
     policies: Vec<String>,
-    /// When it registered with a directory outside all products, in seconds by the cluster's clock.
+    /// When it registered with a directory outside all products, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     time: Option<i64>,
 }
 
-/// Covers the skew between two leaders' clocks. Beyond it, the cluster's search finds the consumer.
-const TIME_MARGIN_S: i64 = 60;
+/// Covers the skew between two clocks. Beyond it, the cluster's search finds the consumer.
+const TIME_MARGIN_S: i64 = 2;
 
 /// Registers the directory `dir`, which is or will be at `path`, with the paths of its origins.
 pub(crate) fn register<'a>(
@@ -68,8 +68,10 @@ pub(crate) fn register<'a>(
         let policies = origins.policies.inherited().into_iter().map(|each| each.policy).collect();
         let mut consumer = Consumer { input: String::new(), path: path.into(), birth, policies, time: None };
 
+        // A run's directory may be idle, and this machine's clock behind.
+        let now = attr.ctime.secs.max(now_s());
         let products = inputs.into_iter().map(|input| (input, None));
-        for ((name, input), time) in products.chain(trees.into_iter().map(|tree| (tree, Some(attr.ctime.secs)))) {
+        for ((name, input), time) in products.chain(trees.into_iter().map(|tree| (tree, Some(now)))) {
             consumer.time = time;
             consumer.input = Birth::from(&input.found).to_string();
             let text = format!("{CONSUMER_PREFIX}{}", serde_json::json!(consumer));

@@ -11,6 +11,7 @@ use std::sync::OnceLock;
 use futures::future::BoxFuture;
 use serde::Deserialize;
 use weft_client::fs::Fs;
+use weft_client::governance::TenantId;
 use weft_client::inheritance::Governing;
 use weft_client::strict::Product;
 use weft_client::{Ino, VolumeId, site};
@@ -19,7 +20,7 @@ use weft_core::governance::hints::Birth;
 use self::recorded::{Place, prefer};
 use super::name_index::NameIndex;
 use super::strict::{Coverage, Covered, Orphans, check_not_inherited};
-use super::{origins, policies};
+use super::{governance, origins, policies};
 use crate::error::{Error, Result};
 use crate::locate::{Outage, Route, VolumePaths, find_paths};
 use crate::path::{join, split};
@@ -42,6 +43,8 @@ struct Document {
     model_inputs: Vec<String>,
     model_outputs: Vec<(String, i64)>,
     run_id: String,
+    /// Of a nested run.
+    parent_run: String,
     /// An endpoint's log topic, whose name is no id.
     is_log: bool,
     /// The birth of the product that it was restored from.
@@ -105,6 +108,8 @@ enum Key {
 struct Graph<'a> {
     fs: &'a Fs,
     policy: &'a str,
+    /// The caller's, if it governs only that tenant.
+    tenant: Option<TenantId>,
     /// The paths that the policy is attached to.
     attached: Vec<String>,
     nodes: Vec<Node>,
@@ -133,9 +138,11 @@ pub(super) fn find<'a>(
             return Ok(Coverage { problems, ..Coverage::default() });
         }
 
+        let caller = governance(fs).await?.caller;
         let mut graph = Graph {
             fs,
             policy,
+            tenant: caller.map(|user| user.tenant).filter(|tenant| tenant.0 != 0),
             attached,
             nodes: Vec::new(),
             index: BTreeMap::new(),
@@ -289,8 +296,9 @@ impl Graph<'_> {
     }
 
     fn runs_and_models(&self, node: &Node) -> Vec<usize> {
-        let Document { provenance, model_inputs, run_id, .. } = &node.document;
-        let mut texts: Vec<&String> = model_inputs.iter().chain([run_id]).chain(&provenance.external_inputs).collect();
+        let Document { provenance, model_inputs, run_id, parent_run, .. } = &node.document;
+        let mut texts: Vec<&String> =
+            model_inputs.iter().chain([run_id, parent_run]).chain(&provenance.external_inputs).collect();
         if let Some(registration) = &provenance.registration {
             texts.extend([&registration.source, &registration.run_id, &registration.model_id]);
         }
@@ -469,7 +477,10 @@ impl Graph<'_> {
             if is_closed(at) || self.has_inherited(at) {
                 continue;
             }
-            if let Some(Source::Unknown(why)) = sources[at].iter().find(|each| matches!(each, Source::Unknown(_))) {
+            let unknown = sources[at].iter().find(|each| matches!(each, Source::Unknown(_)));
+            if unknown.is_some() && self.tenant.is_some_and(|tenant| tenant != node.volume.tenant) {
+                found.needs_cluster_search = true;
+            } else if let Some(Source::Unknown(why)) = unknown {
                 found.problems.push(format!("{} was not examined: {why}", node.name()));
             }
 
@@ -491,6 +502,12 @@ impl Graph<'_> {
             }
         }
 
+        if found.needs_cluster_search {
+            let text = "you cannot examine all results in shared volumes, so the cluster searches those";
+            found
+                .warnings
+                .push(format!("{text}: `weft cluster status` reports `derived_data_open` while any may be open"));
+        }
         if open.is_empty() {
             return;
         }

@@ -46,6 +46,9 @@ pub struct Coverage {
     /// The results that stay open although their lineage is unknown.
     #[serde(skip)]
     pub(super) doubtful: BTreeSet<Birth>,
+    /// Some results outside the caller's tenant were not examined.
+    #[serde(skip)]
+    pub(super) needs_cluster_search: bool,
 }
 
 /// A release, run or logged model that is derived from governed data.
@@ -69,8 +72,8 @@ impl Coverage {
             return Ok(());
         }
         Err(Error::Conflict(format!(
-            "derived data may be left open. Mend these, and repeat the command: {}",
-            self.problems.join("; ")
+            "derived data may be left open. Mend these, and repeat the command:\n  {}",
+            self.problems.join("\n  ")
         )))
     }
 }
@@ -160,7 +163,9 @@ async fn record_search(fs: &Fs, name: &str, events: Option<u64>, done: &Coverage
     let fingerprint = if done.doubtful.is_empty() { 0 } else { hasher.finish() };
 
     Box::pin(fs.client().govern(Change::NoteDoubts { policy: name.into(), fingerprint })).await?;
-    if let Some(events) = events {
+    if done.needs_cluster_search {
+        Box::pin(fs.client().govern(Change::MarkUncovered { policy: name.into() })).await?;
+    } else if let Some(events) = events {
         Box::pin(fs.client().govern(Change::MarkCovered { policy: name.into(), events })).await?;
     }
     Ok(())
@@ -193,6 +198,7 @@ fn restrict_derived<'a>(
                 done.problems.extend(found.problems);
                 done.warnings = found.warnings;
                 done.doubtful = found.doubtful;
+                done.needs_cluster_search = found.needs_cluster_search;
                 return Ok(done);
             }
 

@@ -133,6 +133,7 @@ impl Releases {
             Source::Cluster(root) => Some(root.clone()),
         };
         let path = top.clone().unwrap_or_default();
+        origins.trees.extend(top.clone());
         origins.paths.extend(top);
         origins.add_inodes(fs, inodes, root.shown("").trim_start_matches("weft:"), &path).await
     }

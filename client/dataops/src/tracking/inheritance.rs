@@ -13,6 +13,7 @@ use weft_client::inheritance::Inherited;
 use super::experiment::{MODELS, RUNS};
 use super::run::MAX_TAG_CHARS;
 use super::{Dataset, LoggedModel, ModelId, Roots, Run, RunId, Tracking, logged_model, runs};
+use super::{PARENT_TAG, Pairs};
 use crate::RevisionCache;
 use crate::dir::Dir;
 use crate::error::{At, Error, Result, optional, visible};
@@ -43,6 +44,28 @@ impl Tracking {
 
         origins.policies.apply(&self.fs, &run.volume, run.attr.ino).await?;
         Ok(origins)
+    }
+
+    /// Treats the parent that these tags name as an input: a nested run works on the data that its parent has logged.
+    pub(super) async fn inherit_parent(&self, id: RunId, tags: &Pairs) -> Result<()> {
+        let Some(parent) = tags.get(PARENT_TAG).and_then(|parent| parent.parse::<RunId>().ok()) else { return Ok(()) };
+        if !self.fs.client().is_authenticated() {
+            return Ok(());
+        }
+
+        let mut origins = Origins::default();
+        if visible(origins.add_path(&self.fs, &self.run_path(parent), &format!("runs:/{parent}")).await)?.is_none() {
+            return Ok(());
+        }
+
+        let dir = self.writable_run(id).await?;
+        origins.policies.apply(&self.fs, &dir.volume, dir.attr.ino).await?;
+        let record = async {
+            self.register_inputs(&dir, id, &origins).await?;
+            self.run(id).await
+        };
+        let recorded = Box::pin(record).await;
+        Box::pin(self.cover_derived(&dir, &origins.policies, recorded)).await
     }
 
     /// Registers a run as a consumer of the inputs that it has inherited from.

@@ -64,60 +64,33 @@ impl Tracking {
         covered
     }
 
+    /// A policy is covered once: later results inherit it when they are made.
     async fn cover_or_report(&self, dir: &Dir, run: &Run, policies: &BTreeSet<String>) -> Result<()> {
+        let attached = governing(&self.fs, &dir.path).await?.attached;
+        let mut new = policies - &run.covered_policies;
+        new.retain(|policy| !attached.contains(policy));
+        if new.is_empty() {
+            return Ok(());
+        }
+
         let unindexed = Box::pin(self.unindexed(dir, run.id)).await?;
         let Search { mut errors, has_open_result, .. } = Box::pin(self.cover_indexed(&dir.path, unindexed)).await;
         if let Some(at) = errors.iter().position(Error::is_transient) {
             return Err(errors.swap_remove(at));
         }
+
         if errors.is_empty() {
-            return Box::pin(self.report_unindexed(dir, run, policies, unindexed)).await;
-        }
-        if !has_open_result && self.was_searched(run, policies).await? {
-            return Ok(());
-        }
-
-        self.ask_for_search(dir, run.id, policies).await?;
-        let causes: Vec<String> = errors.iter().take(MAX_CAUSES).map(Error::to_string).collect();
-        Err(Error::Denied(format!(
-            "the inputs are logged, but results of the run may be open. The cluster searches for them: repeat the call \
-             later. If it keeps failing, a governor must run {}, and attach the policy to any of these that stays open: {}",
-            commands(policies),
-            causes.join("; ")
-        )))
-    }
-
-    /// Reports each policy once: later results inherit it when they are made.
-    async fn report_unindexed(
-        &self,
-        dir: &Dir,
-        run: &Run,
-        policies: &BTreeSet<String>,
-        unindexed: Unindexed,
-    ) -> Result<()> {
-        let attached = governing(&self.fs, &dir.path).await?.attached;
-        let mut new = policies - &run.covered_policies;
-        new.retain(|policy| !run.reported_policies.contains(policy) && !attached.contains(policy));
-        if new.is_empty() {
-            return Ok(());
-        }
-
-        match unindexed {
-            Unindexed::None => {}
-            Unindexed::Unlikely => {
-                for policy in &new {
-                    Box::pin(self.fs.client().govern(Change::DeferSearch { policy: policy.clone() })).await?;
-                }
-            }
-            Unindexed::Possible => {
-                let warning = format!(
-                    "an input was logged late, so the cluster searches for further results of this run. If \
-                     `weft cluster status` keeps reporting open results, a governor must run {}",
-                    commands(&new)
-                );
-                warn(dir, run.id, &warning).await?;
-                return self.ask_for_search(dir, run.id, &new).await;
-            }
+            Box::pin(self.report_unindexed(dir, run.id, &(&new - &run.reported_policies), unindexed)).await?;
+        } else if has_open_result || !self.was_searched(run, &new).await? {
+            self.ask_for_search(dir, run.id, &new).await?;
+            let causes: Vec<String> = errors.iter().take(MAX_CAUSES).map(Error::to_string).collect();
+            return Err(Error::Denied(format!(
+                "the inputs are logged, but results of the run may be open. The cluster searches for them: repeat the \
+                 call later. If it keeps failing, a governor must run {}, and attach the policy to any of these that \
+                 stays open: {}",
+                commands(&new),
+                causes.join("; ")
+            )));
         }
 
         let note = |run: &mut Run| {
@@ -125,6 +98,27 @@ impl Tracking {
             Ok(())
         };
         runs::update(dir, run.id, &note).await.map(drop)
+    }
+
+    async fn report_unindexed(&self, dir: &Dir, id: RunId, new: &BTreeSet<String>, unindexed: Unindexed) -> Result<()> {
+        match unindexed {
+            Unindexed::Unlikely => {
+                for policy in new {
+                    Box::pin(self.fs.client().govern(Change::DeferSearch { policy: policy.clone() })).await?;
+                }
+                Ok(())
+            }
+            Unindexed::Possible if !new.is_empty() => {
+                let warning = format!(
+                    "an input was logged late, so the cluster searches for further results of this run. If \
+                     `weft cluster status` keeps reporting open results, a governor must run {}",
+                    commands(new)
+                );
+                warn(dir, id, &warning).await?;
+                self.ask_for_search(dir, id, new).await
+            }
+            Unindexed::Possible | Unindexed::None => Ok(()),
+        }
     }
 
     async fn unindexed(&self, dir: &Dir, id: RunId) -> Result<Unindexed> {

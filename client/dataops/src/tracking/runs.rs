@@ -48,7 +48,12 @@ impl Tracking {
             run.tags.insert(NAME_TAG.into(), id.nickname());
         }
 
-        let stored = store_new(&parent.child(experiment::RUNS).await?, &id.to_string(), DOCUMENT, run).await;
+        let store = async {
+            let run = store_new(&parent.child(experiment::RUNS).await?, &id.to_string(), DOCUMENT, run).await?;
+            Box::pin(self.inherit_parent(id, &run.tags)).await?;
+            Ok(run)
+        };
+        let stored = store.await;
         Ok(Run { id, ..claim.conclude(stored).await? })
     }
 
@@ -64,6 +69,7 @@ impl Tracking {
     pub async fn log(&self, id: RunId, mut batch: Batch) -> Result<()> {
         batch.check()?;
         let dir = self.writable_run(id).await?;
+        Box::pin(self.inherit_parent(id, &batch.tags)).await?;
         if !batch.params.is_empty() || !batch.tags.is_empty() {
             let add = |run: &mut Run| {
                 run.tags.extend(batch.tags.clone());

@@ -111,7 +111,8 @@ fn erasures_and_inheritance_pass_through_a_mirror_to_its_subscriber() {
     assert!(!there.run("weft audit --denied").contains("weft.cluster"));
 
     assert!(is_warned(&there));
-    assert!(there.run("weft policy set risk --strict 2>&1").contains("/vague@1"));
+    there.fails("weft policy set risk --strict", "/vague@1");
+    there.run("weft policy set risk --strict --orphans skip");
     wait_for("the end of the warning", || !is_warned(&there));
 
     let former = hub.shell();
