@@ -2,16 +2,20 @@
 
 use weft_core::codec;
 use weft_core::entry::Cred;
+use weft_core::governance::{GovernAnswer, VolumeAsk};
 use weft_core::ids::SiteId;
 use weft_core::mirror::MirrorOp;
+use weft_core::mirror::promotion::MirrorPromotion;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::query::{Answer, Query};
+use weft_core::refusal::Refusal;
 use weft_core::site::peers::PeerSite;
 use weft_proto::pb::trust_request::Ask;
 
 use crate::MirrorState;
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::governance::is_too_new;
 use crate::volume::Volume;
 
 impl Client {
@@ -53,6 +57,19 @@ impl Volume {
     /// The operation is not allowed in the mirror's current state. The message says what to do.
     pub async fn configure_mirror(&self, op: MirrorOp) -> Result<()> {
         self.apply(&Cred::root(), Op::Mirror(op)).await.map(drop)
+    }
+
+    /// The last promotion of a mirror among the volume and its clones. Nodes record it from feature level 12.
+    ///
+    /// # Errors
+    /// No node replied within the deadline.
+    pub async fn mirror_promotion(&self, cred: &Cred) -> Result<Option<MirrorPromotion>> {
+        match self.ask(cred, VolumeAsk::MirrorPromotion).await {
+            Ok(GovernAnswer::MirrorPromotion(promotion)) => Ok(promotion),
+            Ok(_) => Err(Error::unexpected("a query for a promotion")),
+            Err(error) if is_too_new(&error) || matches!(error.refusal(), Some(Refusal::NotServed { .. })) => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     /// The volume's mirror state: its source, if it is a mirror, and its destinations.

@@ -219,6 +219,20 @@ impl Volume {
         }
     }
 
+    /// For each directory of releases, the version that its catalog entry should end with, or 0 for none. `None` where
+    /// that is not known without a listing.
+    ///
+    /// # Errors
+    /// No node replied within the deadline.
+    pub async fn latest_listed(&self, cred: &Cred, dirs: &[Ino]) -> Result<Vec<Option<u64>>> {
+        match self.ask(cred, VolumeAsk::LatestListed(dirs.to_vec())).await {
+            Ok(GovernAnswer::LatestListed(all)) => Ok(all),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(vec![None; dirs.len()]),
+            Err(error) => Err(error),
+        }
+    }
+
     /// The version and the id of each pending proposal in a directory of releases, also of those that
     /// [`Client::proposals`] does not show. `None` if the nodes are of an earlier release.
     ///

@@ -10,7 +10,7 @@ use weft_client::{Connector, Cred, Expect, Refusal};
 use crate::api::RIGHTS_TTL;
 use crate::dir::Dir;
 use crate::error::{Error, Result};
-use crate::topic::{Config, Topic, Topics};
+use crate::topic::{Topic, Topics};
 use crate::{Code, Producer};
 
 /// Names the versions whose answers a topic has. The search for derived data reads it.
@@ -154,7 +154,7 @@ impl Feed {
 
     async fn producer(&self, topics: Topics) -> Result<Producer> {
         if let Err(Error::Refused(Code::UnknownTopicOrPartition, _)) = topics.open(&self.topic).await {
-            let created = topics.create(&self.topic, Config::new(1, None, None)).await;
+            let created = topics.create_on_first_use(&self.topic).await;
             // Another process may have created it meanwhile.
             if created.is_err() && topics.open(&self.topic).await.is_err() {
                 created?;

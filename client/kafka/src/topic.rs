@@ -23,6 +23,8 @@ const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 1 << 10..=1 << 30;
 const DEFAULT_SEGMENT_BYTES: u64 = 64 << 20;
 /// A topic is renamed to this and its id before it is removed. No topic can have such a name.
 const DELETED: &str = ".@deleted-";
+/// No timeline has this name, so the partitions of such a topic skip offsets.
+const LOST_TIMELINE: &str = "lost";
 /// Calls in flight for the partitions of a topic, or for the topics of a directory.
 pub(crate) const CONCURRENCY: usize = 32;
 pub(crate) const READ: u8 = 0o5;
@@ -39,6 +41,13 @@ pub struct Config {
     pub retention_bytes: Option<u64>,
     /// A segment is full at this size.
     pub segment_bytes: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Creation {
+    Explicit,
+    /// The topic may have existed before a failover, and have consumers that are past its start.
+    OnFirstUse,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -318,6 +327,16 @@ impl Topics {
 
     /// [`Topics::create`] with all settings.
     pub async fn create_with(&self, name: &str, settings: &Settings) -> Result<Topic> {
+        self.create_as(name, settings, Creation::Explicit).await
+    }
+
+    /// Creates the topic that a client has assumed to exist.
+    pub(crate) async fn create_on_first_use(&self, name: &str) -> Result<Topic> {
+        let settings = Settings::of_stored(&Config::new(1, None, None), Given::new())?;
+        self.create_as(name, &settings, Creation::OnFirstUse).await
+    }
+
+    async fn create_as(&self, name: &str, settings: &Settings, creation: Creation) -> Result<Topic> {
         check_name(name)?;
         let path = self.path(name);
         self.fs.create_dir_all(&path).await.map_err(|error| in_mirror(error.into(), name))?;
@@ -341,7 +360,10 @@ impl Topics {
             .await?;
 
         let slot = dir.volume.slot_history().await?;
-        let timeline = Timeline::of(dir, &slot).await?.name();
+        let timeline = Timeline::of(dir, &slot).await?;
+        let may_be_lost = creation == Creation::OnFirstUse && timeline.has_lost_recently(dir.attr.btime);
+        let timeline = if may_be_lost { LOST_TIMELINE.into() } else { timeline.name() };
+
         let stored = Stored::new(rand::random(), Birth::of_new(dir, &slot), Some(timeline), settings, false);
         match dir.write_json(CONFIG, Expect::Absent, &stored).await {
             Err(error) if matches!(error.refusal(), Some(Refusal::Exists { .. })) => Err(exists("already exists")),

@@ -50,8 +50,7 @@ def test_a_consumer_on_the_mirror_gets_every_record():
         prompt = Producer(cloud.config)
         assert error_of_one(prompt, "prompt") == "POLICY_VIOLATION"
         prompt.list_topics("prompt", 30)  # The gateway now caches it as read-only.
-        weft("mirror", "status", "streams", "--wait")
-        assert weft_json("mirror", "promote", "streams")["complete"]
+        weft("mirror", "promote", "streams")
         assert error_of_one(prompt, "prompt") is None
 
         until(lambda: "streams" not in weft("ls", "/.kafka"))

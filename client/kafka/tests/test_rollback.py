@@ -195,3 +195,12 @@ def test_a_gateway_leaves_the_path_of_a_deleted_volume_free(tmp_path):
         weft("volume", "create", "plant")
         weft("stream", "create", "t", "--streams", "/plant/streams")
         until(lambda: end(gateway) == 0)
+
+
+def test_a_topic_that_a_restored_copy_may_lack_starts_above_its_former_offsets():
+    with Gateway() as gateway:
+        assert send(gateway.config, "before", ["v"]) == [0]
+        weft("cluster", "skip-numbers")
+        assert send(gateway.config, "after", ["v"])[0] >= 2**28
+        weft("stream", "create", "new")
+        assert send(gateway.config, "new", ["v"]) == [0]

@@ -10,6 +10,7 @@ use weft_core::governance::holds::PinId;
 use weft_core::governance::{Change, GovernAnswer, GovernAsk, VolumeAsk, governs};
 use weft_core::ids::{Ino, VolumeId};
 use weft_core::level::FeatureLevel;
+use weft_core::mirror::promotion;
 use weft_core::namespace::labels::Guard;
 use weft_core::namespace::snapshot;
 use weft_core::refusal::Refusal;
@@ -231,6 +232,15 @@ impl Request<'_> {
                 let check =
                     |view: &dyn View| guard::check_open_file(view, self.volume, epoch, file, is_sealed, version);
                 group.read(check).await?.map(GovernAnswer::VersionOfFile)
+            }
+            VolumeAsk::MirrorPromotion => {
+                group.read(|view| promotion::latest(view, self.volume)).await.map(GovernAnswer::MirrorPromotion)
+            }
+            VolumeAsk::LatestListed(dirs) => {
+                Refusal::check_size("the list of directories", dirs.len() as u64, MAX_INSPECTED as u64)?;
+                let all =
+                    |view: &dyn View| dirs.iter().map(|dir| guard::latest_listed(view, self.volume, *dir)).collect();
+                group.read(all).await.map(GovernAnswer::LatestListed)
             }
             VolumeAsk::IsErased(tree) => {
                 let find = |view: &dyn View| match guard::ErasureFilter::of(view, self.volume)? {

@@ -311,6 +311,7 @@ impl Mirrors {
             | MirrorRequest::Depend { .. }
             | MirrorRequest::Dependents { .. }
             | MirrorRequest::FindCycle { .. }
+            | MirrorRequest::Unchanged { .. }
             | MirrorRequest::Report { .. } => Box::pin(self.share(&peer, ask)).await?,
             MirrorRequest::Enrol { id, secret, site } => self.redeem(&link.conn, id, &secret, *site).await?,
             MirrorRequest::Digest { volume, chunk, pg, len } => {

@@ -6,6 +6,7 @@ use weft_core::governance::{Change, GovernAsk, Policy};
 use weft_core::ids::{GroupId, Ino, SlotId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
+use weft_core::mirror::promotion::{self, LossMarks};
 use weft_core::mirror::{self, MirrorStep};
 use weft_core::namespace::restrictions::RestrictionSummary;
 use weft_core::refusal::Refusal;
@@ -33,6 +34,7 @@ impl Mirrors {
             | MirrorRequest::Depend { volume, .. }
             | MirrorRequest::Dependents { volume, .. }
             | MirrorRequest::FindCycle { volume, .. }
+            | MirrorRequest::Unchanged { volume, .. }
             | MirrorRequest::Report { volume, .. } => self.named(peer, volume)?,
             MirrorRequest::WasDeleted { volume } => return self.was_deleted(*volume).await,
             _ => return self.list_volumes(peer).await,
@@ -58,6 +60,9 @@ impl Mirrors {
             MirrorRequest::FindCycle { waiting, .. } => {
                 self.waits_in_cycle(&group, volume.id, waiting).await.map(MirrorResponse::Cycle)
             }
+            MirrorRequest::Unchanged { since, .. } => {
+                self.marks_unless_changed(&group, volume.id, since).await.map(MirrorResponse::Unchanged)
+            }
             MirrorRequest::Report { report, .. } => {
                 let followers = group.read_local(|view| mirror::read_state(view, volume.id))?.followers;
                 if followers.iter().any(|follower| follower.token == report.token && follower.site == peer.site) {
@@ -67,6 +72,22 @@ impl Mirrors {
             }
             _ => Err(unexpected()),
         }
+    }
+
+    async fn marks_unless_changed(
+        &self,
+        group: &Group,
+        volume: VolumeId,
+        since: u64,
+    ) -> Result<Option<LossMarks>, Refusal> {
+        self.site.fence.level().require(FeatureLevel::REFERENCES)?;
+        let ask = StorageAsk::LossMarks { volume };
+        let reply = self.copier.storage.ask_leader(GroupId::SYSTEM, &ask, CALL_TIMEOUT).await?;
+        let StorageReply::LossMarks(mut marks) = reply else { return Err(unexpected()) };
+
+        marks.promoted = group.read(|view| promotion::latest(view, volume)).await?.map(|promotion| promotion.time);
+        let has_changed = group.read(|view| mirror::step::changed(view, volume, since)).await?;
+        Ok((!has_changed).then_some(marks))
     }
 
     /// A subscriber deletes the mirrors of volumes that are missing here, so the map must be current.

@@ -14,7 +14,7 @@ pub mod heartbeat;
 pub mod lead;
 mod moved_aliases;
 mod new_groups;
-mod numbers;
+pub(crate) mod numbers;
 mod planner;
 mod preferred_leader;
 pub(crate) mod promotion;

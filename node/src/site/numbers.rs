@@ -4,6 +4,7 @@ use futures::future::BoxFuture;
 use weft_core::governance::releases;
 use weft_core::ids::{Ino, SlotId, VolumeId};
 use weft_core::level::FeatureLevel;
+use weft_core::mirror::promotion::LossMarks;
 use weft_core::refusal::Refusal;
 use weft_core::site::{numbers, promotion};
 use weft_proto::convert::Envelope;
@@ -42,6 +43,22 @@ pub(super) fn skip_numbers<'a>(
         leader.note(system, envelope.cred.principal, Act::new("numbers skipped", reply.skipped.to_string())).await?;
         Ok(reply)
     })
+}
+
+/// Those that the system group knows: all but the promotion of a mirror.
+pub(crate) async fn loss_marks(system: &Group, id: VolumeId) -> Result<LossMarks, Refusal> {
+    let mut marks = LossMarks::default();
+    marks.skip = latest(system).await?.skipped;
+
+    let map = system.read_local(weft_core::site::map)?;
+    let volume = map.volume(id).ok_or_else(|| Refusal::NoVolume { what: id.to_string() })?;
+    let swaps = system.read_local(|view| promotion::fenced_swaps(view, volume.space))?;
+    let swaps = swaps.ok_or(Refusal::Busy { retry_after_ms: 100 })?;
+    let arrival = swaps.iter().rfind(|swap| swap.volume_leaving(volume.slot).is_some());
+
+    marks.site = map.site;
+    marks.swap = arrival.map_or(0, |swap| swap.map_version);
+    Ok(marks)
 }
 
 async fn latest(system: &Group) -> Result<pb::NumberingReply, Refusal> {

@@ -24,6 +24,7 @@ use crate::cancel::shield;
 use crate::governance::origin;
 use crate::meta::Group;
 use crate::site::lead::{Act, ClusterLeader};
+use crate::site::numbers;
 use crate::trust::auth;
 
 /// Locators read at a time.
@@ -107,6 +108,9 @@ impl StorageService {
             }
             StorageAsk::FormerName { site } if id == GroupId::SYSTEM => {
                 StorageReply::FormerName(group.read(|view| peers::former_name(view, site)).await?)
+            }
+            StorageAsk::LossMarks { volume } if id == GroupId::SYSTEM => {
+                StorageReply::LossMarks(Box::pin(numbers::loss_marks(&group, volume)).await?)
             }
             StorageAsk::Locate { space, chunk } => {
                 StorageReply::Located(group.read(|view| locator::locate(view, space, chunk)).await?)

@@ -319,6 +319,11 @@ pub(crate) fn tombstones(space: SpaceId, path: u64, version: u64) -> KeyRange {
     prefixed(&Key::of(GUARDS).u64(space.0).u8(6).u64(path).u64(version).done())
 }
 
+/// The last promotion of a mirror in a space.
+pub(crate) fn mirror_promotion(space: SpaceId) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(8).done()
+}
+
 /// The quota that the write leases of a volume have reserved.
 pub(crate) fn reserved(volume: VolumeId) -> Bytes {
     Key::of(RESERVED).u64(volume.0).done()

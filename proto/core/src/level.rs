@@ -251,6 +251,7 @@ impl MirrorStep {
     fn level(&self) -> FeatureLevel {
         match self {
             MirrorStep::Lay(batch) => highest(batch.deltas.iter().map(Delta::level)),
+            MirrorStep::ConfirmPromotion { .. } => FeatureLevel::REFERENCES,
             MirrorStep::Repoint { .. } => FeatureLevel::HANDOVER,
             MirrorStep::MakeLazy | MirrorStep::LayLazily(_) | MirrorStep::Report(_) => FeatureLevel::LOCATORS,
             MirrorStep::UpdateNamed { .. } => FeatureLevel::BACKUP,
@@ -506,6 +507,7 @@ impl MirrorResponse {
             | MirrorResponse::Cycle(_)
             | MirrorResponse::Restrictions { .. }
             | MirrorResponse::Inheritance { .. }
+            | MirrorResponse::Unchanged(_)
             | MirrorResponse::Packed { .. } => return self,
         };
         let needed = highest(deltas.iter().map(Delta::level));

@@ -37,15 +37,32 @@ fn a_promoted_mirror_skips_offsets_unless_its_source_confirms_that_it_has_all() 
     here.run("weft mirror reverse streams --continuous --wait");
     assert_eq!(here.json("weft mirror promote streams --json")["complete"], true);
     assert_eq!(produce(&here, "used"), last + 1);
-    // It was not written at the other site, and the reversal has discarded its tail.
-    assert!(produce(&here, "idle") > lost[2]);
 
     here.run("weft mirror delete streams --all");
     assert_eq!(produce(&here, "used"), last + 2);
+    // It was not written at the other site, and the reversal has discarded its tail.
+    assert!(produce(&here, "idle") > lost[2]);
 }
 
 #[test]
-fn each_restore_of_a_backup_goes_on_at_other_offsets() {
+fn a_confirmation_does_not_cover_a_tail_that_the_source_has_lost() {
+    let home = Cluster::start_secure(1);
+    let away = home.start_beside();
+    trust_by(&home, &away, "away", &[]);
+    trust_by(&away, &home, "home", &[]);
+    let here = home.shell();
+    let there = away.shell();
+    here.run("weft volume create streams; weft stream create t; echo kept | weft stream produce t; weft snapshot create streams@s");
+    let lost = produce(&here, "t");
+    here.run("weft snapshot rollback streams@s; weft volume flatten streams");
+
+    there.run("weft mirror create --from home:streams --to streams --continuous --wait");
+    assert_eq!(there.json("weft mirror promote streams --json")["complete"], true);
+    assert!(produce(&there, "t") > lost);
+}
+
+#[test]
+fn each_restore_of_a_backup_goes_on_above_the_one_before() {
     let home = Cluster::start_secure(1);
     let here = with_repository(home.shell(), home.directory());
     here.run(
@@ -59,5 +76,5 @@ fn each_restore_of_a_backup_goes_on_at_other_offsets() {
         there.run("weft backup restore $REPO");
         produce(&there, "t")
     });
-    assert!(first > lost && second > lost && first != second, "{lost} {first} {second}");
+    assert!(lost < first && first < second, "{lost} {first} {second}");
 }

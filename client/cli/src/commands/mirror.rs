@@ -7,7 +7,7 @@ use serde_json::json;
 use weft_client::mirrors::{DestinationState, MirrorPolicy, State, Transfer};
 use weft_client::site::peers::PeerSite;
 use weft_client::{
-    Client, Error, MirrorError, MirrorOp, MirrorOptions, MirrorState, MirrorWait, Name, Refusal, RemoteVolume,
+    Client, Cred, Error, MirrorError, MirrorOp, MirrorOptions, MirrorState, MirrorWait, Name, Refusal, RemoteVolume,
     Reversed, Timestamp, Volume, site,
 };
 
@@ -465,7 +465,7 @@ fn describe_mirrors(mirrors: &[RemoteVolume]) -> String {
     }
 }
 
-const CONFIRMATION_WAIT: Duration = Duration::from_secs(2);
+const CONFIRMATION_WAIT: Duration = Duration::from_millis(2500);
 
 async fn promote(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
     let target = mirror_state(client, name).await?.1.target;
@@ -475,35 +475,34 @@ async fn promote(client: &Client, name: &str, json: bool) -> Result<(), Failure>
         return output::done(json, json!({ "volume": name }), text);
     };
 
-    let is_complete = target.trouble.is_none() && is_confirmed(client, name).await;
-    let source = RemoteVolume::source_of(&target);
-    let text = if is_complete {
-        format!(
-            "promoted volume {name}: it is writable, with all changes of {source}\n\
-             write no more there, and run there: weft mirror reverse {}",
-            target.volume
-        )
-    } else {
-        format!(
-            "promoted volume {name}: it is writable, with the contents of {source} at {}\n\
-             repeat the erasures that came after that time: those versions may be readable here\n\
-             when that site is back, run there: weft mirror reverse {}",
-            human::time(target.base.made),
-            target.volume
-        )
+    // The volume is writable meanwhile.
+    let confirmed = tokio::time::timeout(CONFIRMATION_WAIT, wait_for_confirmation(client, name)).await;
+    let is_complete = matches!(confirmed, Ok(Ok(true)));
+    let next = match is_complete {
+        true => "the source has no later changes: write no more there, and run there",
+        false => "when that site is back, run there",
     };
+    let text = format!(
+        "promoted volume {name}: it is writable, with the contents of {} at {}\n\
+         repeat the erasures that came after that time: those versions may be readable here\n\
+         {next}: weft mirror reverse {}",
+        RemoteVolume::source_of(&target),
+        human::time(target.base.made),
+        target.volume
+    );
     output::done(json, json!({ "volume": name, "complete": is_complete }), text)
 }
 
-/// Whether the source confirms in time that a promotion has lost nothing. The volume is writable meanwhile.
-async fn is_confirmed(client: &Client, name: &str) -> bool {
-    let is_whole = |(_, state): (_, MirrorState)| state.target.is_some_and(|target| target.was_promoted_whole());
-    let wait = async {
-        while !mirror_state(client, name).await.is_ok_and(is_whole) {
-            tokio::time::sleep(CONFIRMATION_WAIT / 20).await;
+/// Waits until the source has confirmed that a promotion has lost nothing. False if the nodes keep no such record.
+async fn wait_for_confirmation(client: &Client, name: &str) -> Result<bool, weft_client::Error> {
+    let volume = client.volume(name).await?;
+    while let Some(promotion) = volume.mirror_promotion(&Cred::root()).await? {
+        if promotion.source.is_some() {
+            return Ok(true);
         }
-    };
-    tokio::time::timeout(CONFIRMATION_WAIT, wait).await.is_ok()
+        tokio::time::sleep(CONFIRMATION_WAIT / 50).await;
+    }
+    Ok(false)
 }
 
 async fn delete(client: &Client, name: &str, only: Option<RemoteVolume>, all: bool, json: bool) -> Result<(), Failure> {

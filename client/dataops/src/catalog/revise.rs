@@ -109,27 +109,28 @@ impl Catalog {
         })
     }
 
-    /// The entries whose last version is gone, or has a successor.
+    /// The entries of releases that do not end with their latest version.
     async fn overtaken(&self, entries: &[Stored]) -> Result<BTreeSet<EntryId>> {
-        let mut probes = BTreeMap::<SlotId, Vec<(Ino, u64)>>::new();
-        for stored in entries.iter().filter(|each| each.version().is_some() && !each.is_stale && !each.is_gone) {
-            let (slot, dir) = stored.id;
-            let last = stored.entry.versions.last().copied().unwrap_or(0);
-            probes.entry(slot).or_default().extend([(dir, last), (dir, last.saturating_add(1))]);
+        let mut by_slot = BTreeMap::<SlotId, Vec<&Stored>>::new();
+        for stored in entries.iter().filter(|each| each.is_release() && !each.is_stale && !each.is_gone) {
+            by_slot.entry(stored.id.0).or_default().push(stored);
         }
 
         let mut overtaken = BTreeSet::new();
         let client = self.fs.client();
         for volume in client.volumes().await?.iter().filter(|volume| volume.is_live()) {
-            for some in probes.remove(&volume.slot).unwrap_or_default().chunks(INSPECTED) {
-                let inspect = async {
+            for some in by_slot.remove(&volume.slot).unwrap_or_default().chunks(INSPECTED) {
+                let dirs: Vec<Ino> = some.iter().map(|stored| stored.id.1).collect();
+                let ask = async {
                     let volume = client.volume_by_id(volume.id).await?;
-                    Ok::<_, Error>(volume.inspect_versions(self.fs.cred(), some).await?)
+                    Ok::<_, Error>(volume.latest_listed(self.fs.cred(), &dirs).await?)
                 };
-                let found = Outage::Tolerated.answer(inspect).await?.unwrap_or_default();
-                for (probe, pair) in some.chunks(2).zip(found.chunks(2)) {
-                    if !matches!(pair, [Some(_), None]) {
-                        overtaken.insert((volume.slot, probe[0].0));
+
+                let found = Outage::Tolerated.answer(ask).await?.unwrap_or_default();
+                for (stored, latest) in some.iter().zip(found) {
+                    let described = stored.entry.versions.last().copied().unwrap_or(0);
+                    if latest.is_some_and(|latest| latest != described) {
+                        overtaken.insert(stored.id);
                     }
                 }
             }
@@ -197,7 +198,9 @@ impl Catalog {
 
         // One damaged release must not fail a search.
         described.unwrap_or_else(|error| {
-            tracing::warn!(%error, path = stored.entry.path, "the catalog entry may be out of date");
+            if !error.is_denied() {
+                tracing::warn!(%error, path = stored.entry.path, "the catalog entry may be out of date");
+            }
             known
         })
     }

@@ -22,7 +22,7 @@ use crate::Code;
 use crate::error::{Error, Result};
 use crate::membership::Members;
 use crate::settings::Settings;
-use crate::topic::{CONCURRENCY, Config, READ, Topic, WRITE, check_name, name_hash};
+use crate::topic::{CONCURRENCY, READ, Topic, WRITE, check_name, name_hash};
 
 pub(super) async fn metadata(cx: &Context, request: MetadataRequest) -> Reply {
     let named = request.topics.filter(|topics| !topics.is_empty() || cx.version() > 0);
@@ -90,7 +90,7 @@ pub(super) async fn visible(cx: &Context, name: &str, create: bool) -> Result<Ar
     match cx.topic(name, READ).await {
         Err(denied) if denied.code() == Code::TopicAuthorizationFailed => cx.topic(name, WRITE).await.or(Err(denied)),
         Err(error) if error.code() == Code::UnknownTopicOrPartition && create => {
-            let created = cx.topics().create(name, Config::new(1, None, None)).await;
+            let created = cx.topics().create_on_first_use(name).await;
             tracing::debug!(name, error = ?created.err(), "creating a topic on first use");
             cx.topic(name, READ).await
         }

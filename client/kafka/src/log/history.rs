@@ -14,11 +14,12 @@ use serde::{Deserialize, Serialize};
 use weft_client::{Refusal, SlotHistory, Swap, VolumeId};
 
 use super::reader::Reader;
-use super::timeline::{FAILOVER_GAP, Timeline};
+use super::timeline::{FAILOVER_GAP, Timeline, gap};
 use crate::Code;
 use crate::dir::Dir;
 use crate::error::{Error, Result, found};
 use crate::topic::Topic;
+use crate::upkeep::read_time;
 
 const HISTORY: &str = "user.weft.history";
 /// Assumed to exceed the records that a lost log had beyond this one: as many offsets as one batch can stand for.
@@ -46,6 +47,8 @@ pub(crate) struct History {
     pub(super) moved_at: i64,
     /// The next offset when a mirror was last promoted, a standby took over or the cluster was restored.
     failed_over_at: Option<i64>,
+    /// When it last skipped offsets for such an event.
+    skipped_ms: Option<i64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,10 +107,7 @@ impl History {
         let stored = History::read(dir).await?;
         let timeline = Timeline::of(dir, slot).await?;
 
-        // A log that was unused when it was copied has no location to tell of a failover.
-        let before = stored.location.as_ref().map(|location| &*location.timeline).or(topic.timeline.as_deref());
-        let name = before.filter(|before| timeline.continues(before)).map_or_else(|| timeline.name(), String::from);
-        let here = Location::of(dir, slot, name);
+        let here = Location::of(dir, slot, timeline.name());
 
         let mut history = stored.clone();
         if history.location.as_ref() != Some(&here) {
@@ -117,9 +117,9 @@ impl History {
 
         // Below feature level 12, a gateway of Weft 0.2 must still be able to read the log.
         if slot.swaps.is_some() {
-            if topic.settings.skips_after_failover() {
-                let reached = end.max(history.floor());
-                history.skip_to(end, reached.saturating_add(timeline.gap_after(before)))?;
+            if topic.settings.skips_after_failover() && stored.may_lack_tail(topic, log, &timeline).await? {
+                let now = read_time(dir.volume.client()).await?.latest;
+                history.skip_failover(end, dir.attr.btime.millis(), now.millis())?;
             }
             if let Some(position) = position {
                 history.skip_lost_tail(end, position)?;
@@ -130,6 +130,20 @@ impl History {
             dir.set_xattr(dir.ino(), HISTORY, serde_json::to_vec(&history).expect("it is JSON").into()).await?;
         }
         Ok(history)
+    }
+
+    async fn may_lack_tail(&self, topic: &Topic, log: &Reader, timeline: &Timeline) -> Result<bool> {
+        Ok(match (&self.location, &topic.timeline) {
+            (Some(location), _) => timeline.has_lost(&location.timeline, location.arrived),
+            // The log was unused when it was copied.
+            (None, Some(created)) => timeline.has_lost(created, topic.birth.map_or(0, |birth| birth.swap)),
+            (None, None) => timeline.has_lost_since(log.last_append().await?),
+        })
+    }
+
+    fn skip_failover(&mut self, end: i64, created_ms: i64, now_ms: i64) -> Result<()> {
+        let since_ms = self.skipped_ms.replace(now_ms).unwrap_or(created_ms);
+        self.skip_to(end, end.max(self.floor()).saturating_add(gap(now_ms.saturating_sub(since_ms))))
     }
 
     /// No new record gets an offset below this.

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use weft_client::File;
+use weft_client::{File, Timestamp};
 
 use super::index::UNKNOWN_TIME;
 use super::marks::Marks;
@@ -109,6 +109,13 @@ impl Reader {
             next = index.next_offset.max(next + 1);
         }
         Ok(count)
+    }
+
+    /// The writer's clock may have been ahead, and the cluster's also dates other changes.
+    pub(super) async fn last_append(&self) -> Result<Timestamp> {
+        let file = self.state.lock().last.file.clone();
+        let attr = file.attr().await?;
+        Ok(attr.mtime.min(attr.ctime))
     }
 
     pub(super) fn marks(&self) -> Marks {

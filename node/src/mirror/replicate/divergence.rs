@@ -5,25 +5,25 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::step::{changed, of_id};
-use weft_core::mirror::{DestinationState, State};
+use weft_core::mirror::{DestinationState, MirrorStep, State};
 use weft_core::namespace::snapshot::Snapshot;
 
-use super::{Replicator, source};
+use super::{Replicator, source, step};
 
 /// How often a promoted volume checks its former source for changes.
 const DIVERGENCE_CHECK_INTERVAL: Duration = Duration::from_secs(15);
-/// How long the source has to confirm a promotion.
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the source has to confirm a promotion. `weft mirror promote` waits a little longer.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Replicator {
     /// Records that a promotion has lost nothing, if the source says so. It is asked only once: by a later answer it may
     /// have lost its last changes itself.
     pub(super) async fn confirm_promotion(&mut self, target: &DestinationState) {
         let State::Promoted(time) = target.state else { return };
-        let ask = MirrorRequest::Changed { volume: target.volume.clone(), since: target.base.id };
-        let answer = tokio::time::timeout(CONFIRMATION_TIMEOUT, self.ask(target, &ask)).await;
-        if matches!(answer, Ok(Ok(MirrorResponse::Changed(false))))
-            && let Err(refusal) = self.record_status(Some(time), String::new()).await
+        let ask = MirrorRequest::Unchanged { volume: target.volume.clone(), since: target.base.id };
+        let answer = tokio::time::timeout(CONFIRMATION_TIMEOUT, self.ask_unless_older(target, &ask)).await;
+        if let Ok(Ok(Some(MirrorResponse::Unchanged(Some(source))))) = answer
+            && let Err(refusal) = step(&self.group, self.volume, MirrorStep::ConfirmPromotion { time, source }).await
         {
             tracing::info!(volume = %self.volume, %refusal, "a complete promotion counts as one that lost changes");
         }

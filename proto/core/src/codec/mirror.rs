@@ -4,6 +4,7 @@ use super::wire::{code_enum, code_struct};
 use crate::mirror::delta::{Delta, DeltaCursor, Page, PartialRecord};
 use crate::mirror::frame::{DependentsReport, Hello, MirrorRequest, MirrorResponse, Offer, Offered};
 use crate::mirror::op::MirrorOp;
+use crate::mirror::promotion::{LossMarks, MirrorPromotion};
 use crate::mirror::restrictions::RestrictionCursor;
 use crate::mirror::step::{DeltaBatch, MirrorStep};
 use crate::mirror::{
@@ -63,7 +64,10 @@ code_enum!(MirrorStep {
     12 => LayLazily(laid),
     13 => Report(report),
     14 => Repoint { from, to },
+    15 => ConfirmPromotion { time, source },
 });
+code_struct!(MirrorPromotion { time, source });
+code_struct!(LossMarks { site, skip, swap, promoted });
 code_struct!(DeltaBatch { to, uploader, deltas, copies, place, complete, tally });
 
 code_enum!(Delta {
@@ -105,6 +109,7 @@ code_enum!(MirrorRequest {
     141 => CheckUnrestricted { volume, from, to },
     142 => Inheritance { volume },
     212 => CheckErased { volume, trees },
+    213 => Unchanged { volume, since },
 });
 code_struct!(DependentsReport { token, mirror, dependents, awaited });
 code_enum!(MirrorResponse {
@@ -131,6 +136,7 @@ code_enum!(MirrorResponse {
     21 => Cycle(is_found),
     140 => Restrictions { list, next },
     141 => Inheritance { inherited, strict },
+    213 => Unchanged(marks),
     231 => Shared { offered, policies, tenant, protections, groups },
 });
 code_struct!(RestrictionCursor { position, head, hash });

@@ -77,6 +77,7 @@ code_enum!(StorageAsk {
     15 => Retention,
     16 => WasRemoved { volume },
     17 => FormerName { site },
+    18 => LossMarks { volume },
     40 => RetryMirror { volume },
     41 => RetrySubscription { site },
 });
@@ -96,5 +97,6 @@ code_enum!(StorageReply {
     13 => Dependents(dependents),
     14 => Retention(seconds),
     15 => FormerName(name),
+    16 => LossMarks(marks),
     40 => Failing(attempt),
 });

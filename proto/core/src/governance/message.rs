@@ -19,6 +19,7 @@ use crate::access::guard::{
 use crate::access::principal::Principal;
 use crate::codec::{self, CodecError};
 use crate::ids::{Epoch, Ino, SlotId, SpaceId, TenantId, VolumeId};
+use crate::mirror::promotion::MirrorPromotion;
 use crate::name::Name;
 use crate::namespace::comments::Comment;
 use crate::namespace::inode::{Attr, SlotRef};
@@ -134,6 +135,10 @@ pub enum VolumeAsk {
     Withhold { dir: Ino, erasure: Erasure, reason: String },
     /// `IsErased`, for the directory of a version, which need not exist any more. It needs no permission.
     IsErased(Birth),
+    /// `MirrorPromotion`: the last one in the volume's space. It needs no permission.
+    MirrorPromotion,
+    /// `LatestListed`, for each of these ledgers. It tells only what the catalog is to show, and needs no permission.
+    LatestListed(Vec<Ino>),
     /// `VersionOfFile`, or a refusal if the file is erased. `version` is from an earlier answer; without it, a sealed file
     /// whose directory is gone counts as erased if anything in its space is. It needs no permission.
     CheckOpenFile { epoch: Option<Epoch>, file: Birth, is_sealed: bool, version: Option<Birth> },
@@ -271,6 +276,10 @@ pub enum GovernAnswer {
     SourceCopies(SourceCopies),
     /// For [`VolumeAsk::IsErased`].
     IsErased(bool),
+    /// For [`VolumeAsk::MirrorPromotion`].
+    MirrorPromotion(Option<MirrorPromotion>),
+    /// The results of [`crate::access::guard::latest_listed`].
+    LatestListed(Vec<Option<u64>>),
     /// The directory of the version that a file is in, and its ledger.
     VersionOfFile(Option<(Birth, Ino)>),
     /// The version and the id of each pending proposal.

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 
 use super::delta::{DeltaCursor, Page};
+use super::promotion::LossMarks;
 use super::restrictions::RestrictionCursor;
 use crate::access::guard::Mirrored;
 use crate::codec::{self, CodecError};
@@ -170,6 +171,8 @@ pub enum MirrorRequest {
     /// Asks whether a volume withholds these directories and files, which the caller has erased. The response is `Done`,
     /// or an error.
     CheckErased { volume: VolumeId, trees: Vec<Birth> },
+    /// As `Changed`, from feature level 12. The response is `Unchanged`.
+    Unchanged { volume: String, since: u64 },
 }
 
 /// The versions in a mirror that releases at its site were made from. The source keeps them from being retired.
@@ -283,6 +286,8 @@ pub enum MirrorResponse {
     Restrictions { list: Vec<(Birth, Restriction)>, next: RestrictionCursor },
     /// The policies that are inherited in a volume and not attached there, and the names of the strict ones of both kinds.
     Inheritance { inherited: Vec<Policy>, strict: Vec<String> },
+    /// The volume's marks, unless it has changed.
+    Unchanged(Option<LossMarks>),
 }
 
 /// The handshake message that identifies a peer.

@@ -24,6 +24,7 @@ pub mod lazy;
 pub mod named;
 pub(crate) mod op;
 pub mod plan;
+pub mod promotion;
 pub mod removals;
 pub mod reserved;
 pub mod restrictions;
@@ -219,11 +220,6 @@ impl DestinationState {
     /// Whether the volume is still a read-only destination, which only the mirror modifies.
     pub fn follows(&self) -> bool {
         !matches!(self.state, State::Promoted(_))
-    }
-
-    /// Whether the source has confirmed, after the promotion, that it has nothing that this volume lacks.
-    pub fn was_promoted_whole(&self) -> bool {
-        self.state == State::Promoted(self.current)
     }
 
     /// Whether `follower` is this mirror's current or former source volume.

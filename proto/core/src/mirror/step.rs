@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use super::delta::{Delta, DeltaCursor, Differ};
+use super::promotion::{self, LossMarks};
 use super::{
     Check, CommonSnapshot, DestinationState, Done, MAX_FOLLOWERS, MirrorDestination, MirrorFailure, MirrorState,
     PREFIX, State, Transfer, TransferStats, copies,
@@ -102,6 +103,8 @@ pub enum MirrorStep {
     Report(Box<lazy::Report>),
     /// Makes a mirror of the site `from` follow the site `to`, which has taken that one's place. Returns `Done`.
     Repoint { from: SiteId, to: SiteId },
+    /// Records that the promotion at `time` has lost nothing, by the word of its source. Returns `Done`.
+    ConfirmPromotion { time: Timestamp, source: LossMarks },
 }
 
 /// A batch of deltas whose chunks are all stored locally.
@@ -141,6 +144,10 @@ pub(crate) fn step(tx: &mut Tx<'_>, step: &MirrorStep) -> Result<Outcome, Fail> 
         MirrorStep::Undo => undo(tx, &mut state)?,
         MirrorStep::MakeLazy => {
             tx.out.put(keys::lazy(tx.volume), codec::encode(&true));
+            Outcome::Done
+        }
+        MirrorStep::ConfirmPromotion { time, source } => {
+            promotion::confirm(tx, *time, *source)?;
             Outcome::Done
         }
         MirrorStep::Report(report) => return lazy::store_report(tx, &state, report).map(|()| Outcome::Done),
@@ -386,6 +393,7 @@ fn follow(
         | MirrorStep::Release { .. }
         | MirrorStep::Undo
         | MirrorStep::MakeLazy
+        | MirrorStep::ConfirmPromotion { .. }
         | MirrorStep::Report(_) => {
             unreachable!("`step` handles these itself")
         }
@@ -508,6 +516,11 @@ pub(crate) fn promote(tx: &mut Tx<'_>, target: &mut DestinationState) -> Result<
     tx.head.next_ino = Ino(tx.head.next_ino.0.saturating_add(PROMOTION_INO_GAP)).min(Ino::MAX);
     target.state = State::Promoted(tx.now);
     target.trouble = None;
+
+    // Until a reversal has found its base, the volume is unchanged.
+    if target.known.is_empty() {
+        promotion::record(tx)?;
+    }
     Ok(())
 }
 

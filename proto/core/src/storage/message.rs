@@ -11,6 +11,7 @@ use crate::governance::catalog::CatalogEntry;
 use crate::ids::{ChunkId, Ino, SiteId, SlotId, SpaceId, VolumeId};
 use crate::machine::ReferencedChunk;
 use crate::mirror::lazy::{KeptPath, Reported};
+use crate::mirror::promotion::LossMarks;
 use crate::refusal::Refusal;
 
 /// A request to the leader of a group, unless it says otherwise.
@@ -56,6 +57,8 @@ pub enum StorageAsk {
     Retention,
     /// To the system group, from feature level 11: [`crate::site::peers::former_name`]. The reply is `FormerName`.
     FormerName { site: SiteId },
+    /// To the system group, from feature level 12. The reply is `LossMarks`, without the promotion.
+    LossMarks { volume: VolumeId },
 }
 
 /// The reply to a [`StorageAsk`].
@@ -82,6 +85,7 @@ pub enum StorageReply {
     /// In seconds.
     Retention(u32),
     FormerName(Option<String>),
+    LossMarks(LossMarks),
 }
 
 /// The last attempt of a mirror or a subscription that failed.

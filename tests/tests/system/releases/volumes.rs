@@ -295,12 +295,16 @@ async fn the_catalog_shows_what_a_killed_publisher_has_committed() {
     // Each change of the versions is followed by the entry that a kill before the next step would leave.
     shell.run("echo 1 >f; weft model publish f /m");
     let ledger = Fs::new(client.clone(), root.clone()).locate("/m").await.unwrap();
-    for (change, expected) in [("weft model publish f /m", json!([1, 2])), ("weft model retire /m@2", json!([1]))] {
+    let publish = "weft model publish f /m";
+    let retire_all = "weft model retire /m@1; weft model retire /m@3";
+    let changes: [(&str, &[u64]); 5] =
+        [(publish, &[1, 2]), ("weft model retire /m@2", &[1]), (publish, &[1, 3]), (retire_all, &[]), (publish, &[4])];
+    for (change, expected) in changes {
         shell.run("weft catalog add /m");
         let before = client.catalog_entries(None).await.unwrap().remove(0).document;
         shell.run(change);
         ledger.volume.set_catalog_entry(&root, ledger.found.ino, Some(before)).await.unwrap();
-        assert_eq!(versions(), expected);
+        assert_eq!(versions(), json!(expected));
     }
 
     shell.run("weft model publish f /u; weft model publish f /u --unlisted");

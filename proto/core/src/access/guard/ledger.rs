@@ -9,7 +9,7 @@ use crate::entry::Cred;
 use crate::governance::hints::Birth;
 use crate::governance::protection::Protection;
 use crate::ids::{Ino, VolumeId};
-use crate::name::Name;
+use crate::name::{Name, XattrName};
 use crate::namespace::bindings::mirror_token;
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
@@ -109,6 +109,32 @@ pub fn version_named(view: &dyn View, volume: VolumeId, dir: Ino, name: &Name) -
         Some(Dirent::Inode { ino, kind: Kind::Directory }) => version_birth(view, volume, ino),
         _ => Ok(None),
     }
+}
+
+/// The version of a ledger's `@latest`, or 0 without one. `None` unless that version was published for the catalog.
+///
+/// # Errors
+/// The store failed.
+pub fn latest_listed(view: &dyn View, volume: VolumeId, dir: Ino) -> Result<Option<u64>, ViewError> {
+    let find = || -> Result<Option<u64>, Fail> {
+        let layers = seen(view, volume, None)?;
+        let entry = |name: &[u8]| -> Result<Option<Ino>, Fail> {
+            let found = records::dirent(&layers, volume, dir, &Name::parse(name.to_vec())?)?;
+            Ok(if let Some(Dirent::Inode { ino, .. }) = found { Some(ino) } else { None })
+        };
+        if !records::inode(&layers, volume, dir)?.flags().has(Flags::LEDGER) {
+            return Ok(None);
+        }
+
+        let Some(link) = entry(b"@latest")? else { return Ok(Some(0)) };
+        let number = records::inode(&layers, volume, link)?.target;
+        let Some(tree) = entry(&number)? else { return Ok(None) };
+        if records::xattr(&layers, volume, tree, &XattrName::parse("user.weft.listed")?)?.as_deref() != Some(b"1") {
+            return Ok(None);
+        }
+        Ok(String::from_utf8_lossy(&number).parse().ok())
+    };
+    Ok(split(find())?.unwrap_or_default())
 }
 
 /// Whether a volume may have a release that was registered as `path@version`, and whose manifest names `digest`.

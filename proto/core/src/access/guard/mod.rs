@@ -59,7 +59,8 @@ pub use erased::{ErasedPage, ErasureFilter};
 pub use former::{PlaceMemory, Removals};
 pub use index::BindingCache;
 pub use ledger::{
-    LedgerFacts, dependents_of, ledger_facts, links_to, may_have_dependent, moved_aliases, version_birth, version_named,
+    LedgerFacts, dependents_of, latest_listed, ledger_facts, links_to, may_have_dependent, moved_aliases,
+    version_birth, version_named,
 };
 pub use lift::LiftAsk;
 pub use locate::{DirLookup, Junction, Junctions, VisiblePath};

@@ -51,8 +51,11 @@ pub(super) fn assert_usable(plain: &Plain<'_>) {
     let mut gateway = Server::start(&plain.shell, "weft gateway --kafka", "");
     gateway.read_until("serving");
 
-    let compacted = json!([[3, "apple", "0.45"], [4, "pear", null], [5, "plum", "0.35"], [6, "fig", "0.90"]]);
     wait_for("the compaction", || records(plain)[0][0] != 2);
-    assert_eq!(records(plain), compacted);
+    let compacted = records(plain);
+    // The unpacked directory is a restored copy, so the offsets of its lost future are skipped.
+    let next = compacted[3][0].as_i64().unwrap();
+    assert!(next > 1 << 28);
+    assert_eq!(compacted, json!([[3, "apple", "0.45"], [4, "pear", null], [5, "plum", "0.35"], [next, "fig", "0.90"]]));
     assert_group(plain, 3);
 }
