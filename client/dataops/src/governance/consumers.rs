@@ -134,7 +134,7 @@ impl Consumer {
 }
 
 /// The run, logged model or version that a path leads into.
-async fn enclosing_product(fs: &Fs, path: &str) -> Result<Option<(String, Resolved)>> {
+pub(crate) async fn enclosing_product(fs: &Fs, path: &str) -> Result<Option<(String, Resolved)>> {
     let path = canonicalize(fs, path).await?;
     let parts: Vec<&str> = components(&path).collect();
     let mut dir = String::new();

@@ -9,7 +9,8 @@ use weft_client::Refusal;
 use weft_client::fs::Fs;
 use weft_core::governance::hints::{Birth, ReleaseIdentity};
 
-use crate::error::{At, Error, Result};
+use crate::error::{At, Error, Result, visible};
+use crate::governance::consumers::enclosing_product;
 use crate::governance::origins::{self, Origin};
 use crate::release::whereabouts::{self, KeptFiles};
 use crate::release::{Dependent, Erasure, Git, Info, Input, Kind, Ledger, Ref, Reference, Release, ReleaseId, State};
@@ -20,6 +21,7 @@ const MISSING: &str = "missing";
 /// Of a release at another site, and of files in a snapshot of a mirror's source.
 const REMOTE: &str = "remote";
 const DENIED: &str = "denied";
+const ERASED: &str = "erased";
 
 /// Releases and pinned files, and how they depend on each other.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -258,7 +260,8 @@ impl<'a> Search<'a> {
     /// Where files in a snapshot are now.
     async fn locate_files(&self, files: &KeptFiles<'_>, user: &Release) -> Result<Result<String, &'static str>> {
         if let Some(found) = readable(files.find(self.fs, &user.path).await)?.transpose() {
-            return Ok(found);
+            let Ok(path) = &found else { return Ok(found) };
+            return Ok(if Box::pin(is_in_erased_version(self.fs, path)).await? { Err(ERASED) } else { found });
         }
 
         let volume = self.fs.locate(&user.path).await?.volume;
@@ -303,14 +306,14 @@ impl<'a> Search<'a> {
         let problem = match (erasure, at_path) {
             (Some(erasure), _) => {
                 self.erasures.insert(node.id.clone(), erasure);
-                "erased"
+                ERASED
             }
             // The same files were published again.
             (None, Ok(found)) => return self.add(Node::of(&found), Some(found)),
             (None, Err(DENIED)) => DENIED,
             (None, Err(problem)) => {
                 let is_erased = Box::pin(whereabouts::is_erased(fs, id, identity, &user.path)).await?;
-                if is_erased { "erased" } else { problem }
+                if is_erased { ERASED } else { problem }
             }
         };
         self.add(Node { problem: Some(problem), ..node }, None)
@@ -364,6 +367,12 @@ async fn is_original(fs: &Fs, found: &Release, identity: Option<ReleaseIdentity>
 
     let ledger = Ledger::open(fs, &found.path).await?;
     Ok(readable(ledger.has_hint_of(found.info.version, user).await)? == Ok(true))
+}
+
+async fn is_in_erased_version(fs: &Fs, path: &str) -> Result<bool> {
+    let Some((_, tree)) = visible(enclosing_product(fs, path).await)?.flatten() else { return Ok(false) };
+    let live = fs.client().volume_by_id(tree.volume.id()).await?;
+    live.is_erased(fs.cred(), Birth::from(&tree.found)).await.at(path)
 }
 
 async fn load(fs: &Fs, reference: &Reference) -> Result<Release> {

@@ -458,7 +458,7 @@ impl Ledger {
 
         let relatives = self.volume.relatives().await.at(&self.path)?;
         for volume in [self.volume.clone()].into_iter().chain(relatives) {
-            match permitted(self.holders_in(&volume, tree).await)? {
+            match permitted(self.holders_in(&volume, tree, &mut plan.warnings).await)? {
                 Some(holders) => plan.holders.extend(holders),
                 None => plan.warnings.push(format!("you may not examine volume {}", volume.info().name)),
             }
@@ -516,7 +516,7 @@ impl Ledger {
         Ok(found)
     }
 
-    async fn holders_in(&self, volume: &Volume, tree: &Tree) -> Result<Vec<Holder>> {
+    async fn holders_in(&self, volume: &Volume, tree: &Tree, warnings: &mut Vec<String>) -> Result<Vec<Holder>> {
         let cred = self.fs.cred();
         let name = &volume.info().name;
         // A clone numbers its versions and its inodes by itself.
@@ -547,7 +547,11 @@ impl Ledger {
         for snapshot in volume.snapshots(cred).await.at(name)? {
             if snapshot.was_taken_in(volume.info()) && has_tree(&volume.at(&snapshot)).await? {
                 let kind = if snapshot.is_pin() { HolderKind::Pin } else { HolderKind::Snapshot };
-                holders.push(Holder { kind, name: format!("{name}@{}", snapshot.name) });
+                let name = format!("{name}@{}", snapshot.name);
+                if snapshot.protected && !snapshot.is_pin() {
+                    warnings.push(format!("releases whose input is a path in snapshot {name} are not listed"));
+                }
+                holders.push(Holder { kind, name });
             }
         }
 

@@ -12,8 +12,9 @@ use weft_core::access::principal::NOBODY;
 use weft_core::namespace::snapshot::pin_name;
 
 use super::ledger::Ledger;
-use super::{Info, Kind, Ref, Reference, pins};
-use crate::error::{At, Error, Result, optional};
+use super::{Info, Kind, Ref, Reference, identity, pins};
+use crate::error::{At, Error, Result, optional, visible};
+use crate::locate::{DirId, Location, locate};
 use crate::mount;
 use crate::path::{self, split};
 
@@ -124,7 +125,6 @@ async fn resolve_in_cluster(fs: &Fs, given: &str, pin_id: u64) -> Result<Input> 
             if ledger.volume.is_live() {
                 return Ok(Input::Release(release.id()));
             }
-            // Only its snapshot keeps this version.
             release.directory()
         }
         None => return Err(Error::NotFound(format!("the input {given} does not exist in the cluster"))),
@@ -135,8 +135,15 @@ async fn resolve_in_cluster(fs: &Fs, given: &str, pin_id: u64) -> Result<Input> 
     let mut below = None;
     let root = loop {
         let resolved = fs.locate(dir).await?;
-        if resolved.found.flags().has(Flags::LEDGER) && resolved.volume.is_live() {
-            return release(fs, dir, &below.map_or(Ok(Ref::latest()), str::parse)?).await;
+        if resolved.found.flags().has(Flags::LEDGER) {
+            if resolved.volume.is_live() {
+                return release(fs, dir, &below.map_or(Ok(Ref::latest()), str::parse)?).await;
+            }
+            if let Some(version) = below.and_then(|name| name.parse().ok())
+                && let Some(live) = Box::pin(live_release(fs, dir, version)).await?
+            {
+                return Ok(live);
+            }
         }
         if resolved.found.ino == Ino::ROOT {
             break resolved.volume;
@@ -164,6 +171,18 @@ async fn resolve_in_cluster(fs: &Fs, given: &str, pin_id: u64) -> Result<Input> 
 
 async fn release(fs: &Fs, path: &str, at: &Ref) -> Result<Input> {
     Ok(Input::Release(Ledger::open(fs, path).await?.release(at).await?.id()))
+}
+
+/// A version in a snapshot, as the release that it is today. `None` once it is retired: then only the snapshot keeps it.
+async fn live_release(fs: &Fs, in_snapshot: &str, version: u64) -> Result<Option<Input>> {
+    let then = Ledger::open(fs, in_snapshot).await?;
+    let live = fs.client().volume_by_id(then.volume.id()).await?;
+    if !identity::has(fs, &live, (&then.version_dir(version).await?).into()).await? {
+        return Ok(None);
+    }
+
+    let Location::At(path) = locate(fs, DirId::new(live.id(), then.ino)).await? else { return Ok(None) };
+    visible(release(fs, &path, &Ref::Version(version)).await)
 }
 
 /// The uid that the servers use for this user in a volume. They squash a tenant's root outside its tenant.

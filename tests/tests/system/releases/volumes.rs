@@ -324,17 +324,29 @@ async fn the_catalog_shows_what_a_killed_publisher_has_committed() {
 }
 
 #[test]
-fn a_version_that_is_named_in_a_snapshot_is_kept_by_that_snapshot() {
+fn a_version_that_is_named_in_a_snapshot_is_kept() {
     let cluster = Cluster::start(1);
     let shell = cluster.shell();
     shell.run(
         "weft volume create v; echo rows >f; weft dataset publish f /v/d; weft snapshot create v@s; weft snapshot create v@t
-        weft model publish f /m --input /v/.snapshot/s/d@1; weft dataset publish weft:/v/.snapshot/t/d@1 /copy
-        weft dataset retire /v/d@1; weft model publish f /m --input /v/.snapshot/s/d@latest",
+        weft model publish f /m --input /v/.snapshot/s/d@1; weft model publish f /m --input /v/.snapshot/s/d/1/f
+        weft dataset publish weft:/v/.snapshot/t/d@1 /copy",
+    );
+    let downstream = shell.run("weft lineage /v/d@1 --downstream");
+    assert!(downstream.contains("/m@1") && downstream.contains("/m@2"), "{downstream}");
+    shell.fails("weft dataset retire /v/d@1", "/m@1");
+
+    // Once it is retired, it holds the snapshot.
+    shell.run(
+        "weft model retire /m@1; weft model retire /m@2; weft dataset retire /v/d@1
+        weft model publish f /m --input /v/.snapshot/s/d@latest",
     );
     shell.fails("weft snapshot delete v@s", "protected");
-    assert!(!shell.run("weft lineage /m@1; weft lineage /m@2").contains("MISSING"));
+    assert!(!shell.run("weft lineage /m@3").contains("MISSING"));
 
     // An origin is only recorded.
     assert!(shell.run("weft snapshot delete v@t; weft lineage /copy@1").contains("MISSING"));
+
+    assert!(shell.run("weft dataset erase /v/d@1 --reason request 2>&1").contains("a path in snapshot v@s"));
+    assert!(shell.run("weft lineage /m@3").contains("ERASED"));
 }

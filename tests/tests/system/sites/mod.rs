@@ -60,7 +60,7 @@ fn a_lazy_mirror_serves_kept_and_cached_data_offline_and_never_replaces_its_sour
     relay.set(LinkProfile::default());
     wait_for("the link", || succeeds(&shell, "weft cat /v/unread"));
     let input = "/v/.snapshot/$(weft ls /v/.snapshot | tail -n 1)/read";
-    for options in [format!("{input} --dry-run"), input.into(), input.replace("read", "churn@2")] {
+    for options in [format!("{input} --dry-run"), input.into()] {
         shell.fails(&format!("echo weights >f; weft model publish f /m --input {options}"), "is a lazy mirror");
     }
     shell.run(&format!("weft dataset publish weft:{input} /d; weft model publish f /m --input /d@1"));
