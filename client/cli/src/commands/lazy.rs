@@ -128,7 +128,12 @@ pub(super) async fn set_cache(client: &Client, name: &str, bytes: u64) -> Result
 /// A lazy mirror cannot become a volume of its own, so its volume goes with it.
 pub(super) async fn delete(volume: &Volume, status: &LazyStatus, json: bool) -> Result<(), Failure> {
     let name = &volume.info().name;
-    volume.client().delete_volume(name).await.doing(format!("delete mirror {name}"))?;
+    let doing = format!("delete mirror {name}");
+    let had_releases = volume.holds_releases(&system::cred()).await.doing(&doing)?;
+    volume.client().delete_volume(name).await.doing(&doing)?;
+    if had_releases {
+        output::note("its releases are now only at the source, also those that are inputs of releases here");
+    }
 
     let again = if status.mirror.subscribed.is_some() { "; its subscription makes a new one" } else { "" };
     output::done(json, json!({ "volume": name }), format!("deleted the lazy mirror {name} and its volume{again}"))
