@@ -46,7 +46,7 @@ pub struct Config {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Creation {
     Explicit,
-    /// The topic may have existed before a failover, and have consumers that are past its start.
+    /// The topic may have existed before a rollback or a failover, and have consumers that are past its start.
     OnFirstUse,
 }
 
@@ -361,7 +361,7 @@ impl Topics {
 
         let slot = dir.volume.slot_history().await?;
         let timeline = Timeline::of(dir, &slot).await?;
-        let may_be_lost = creation == Creation::OnFirstUse && timeline.has_lost_recently(dir.attr.btime);
+        let may_be_lost = creation == Creation::OnFirstUse && timeline.may_replace_lost_topic();
         let timeline = if may_be_lost { LOST_TIMELINE.into() } else { timeline.name() };
 
         let stored = Stored::new(rand::random(), Birth::of_new(dir, &slot), Some(timeline), settings, false);

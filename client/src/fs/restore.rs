@@ -33,6 +33,10 @@ use crate::{ResolvedParent, Volume};
 /// Files that are restored at the same time.
 const CONCURRENCY: usize = 16;
 
+/// Marks the directory of a topic's partition, and records where its log was written.
+#[doc(hidden)]
+pub const PARTITION_XATTR: &str = "user.weft.history";
+
 /// What to restore, and where.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -73,7 +77,7 @@ impl Fs {
     ///
     /// # Errors
     /// No snapshot has the path; another file is at it (EEXIST); the copy would lose a policy that the caller cannot
-    /// attach. Files were erased (EACCES); all others have then been restored.
+    /// attach. Files were erased (EACCES), or would overwrite a topic's log (EINVAL); all others have then been restored.
     pub async fn restore(&self, path: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
         let path = path.as_ref();
         let (live, names, shown) = self.split_at_volume(path).await?;
@@ -95,6 +99,7 @@ impl Fs {
             options,
             links: Mutex::default(),
             erased: Mutex::default(),
+            logs: Mutex::default(),
             restored: Mutex::new(restored),
         };
 
@@ -132,6 +137,12 @@ impl Fs {
         if let Some(first) = erased.iter().min() {
             let why = format!("such files were left out ({}), and all others restored", erased.len());
             return Err(Error::new(first.as_path(), Refusal::new(Reason::Erased, why)));
+        }
+
+        if let Some(first) = job.logs.into_inner().into_iter().min() {
+            let why =
+                "a topic's log is not overwritten: delete the topic, and restore it. All other files were restored";
+            return Err(Error::new(first, Refusal::Invalid { why: why.into() }));
         }
 
         let restored = job.restored.into_inner();
@@ -235,6 +246,8 @@ struct Job<'a> {
     links: Mutex<BTreeMap<Ino, Ino>>,
     /// The files that were left out.
     erased: Mutex<Vec<PathBuf>>,
+    /// Those that were not overwritten, since a partition would give out its offsets again.
+    logs: Mutex<Vec<PathBuf>>,
     restored: Mutex<Restored>,
 }
 
@@ -368,7 +381,12 @@ impl Job<'_> {
                 }
                 return Ok(None);
             }
-            Some(Found::Inode(attr)) if self.options.overwrite && !is_dir && attr.kind != Kind::Directory => {}
+            Some(Found::Inode(attr)) if self.options.overwrite && !is_dir && attr.kind != Kind::Directory => {
+                if self.is_partition(parent).await? {
+                    self.logs.lock().push(path);
+                    return Ok(None);
+                }
+            }
             Some(_) => {
                 self.restored.lock().kept.push(path);
                 return Ok(None);
@@ -393,6 +411,11 @@ impl Job<'_> {
     async fn is_same(&self, source: &Attr, existing: &Attr) -> crate::Result<bool> {
         let comparison = Comparison { cred: &self.fs.cred, then: &self.then, source, now: &self.now, existing };
         comparison.is_same().boxed().await
+    }
+
+    async fn is_partition(&self, dir: Ino) -> crate::Result<bool> {
+        let names = self.now.list_xattr(&self.fs.cred, dir).await?;
+        Ok(names.iter().any(|name| name[..] == *PARTITION_XATTR.as_bytes()))
     }
 
     async fn existing(&self, parent: Ino, name: &Name) -> crate::Result<Option<Found>> {

@@ -87,7 +87,11 @@ impl Mirrors {
 
         marks.promoted = group.read(|view| promotion::latest(view, volume)).await?.map(|promotion| promotion.time);
         let has_changed = group.read(|view| mirror::step::changed(view, volume, since)).await?;
-        Ok((!has_changed).then_some(marks))
+
+        // A mirror may be behind, or have discarded its own last changes in a reversal.
+        let target = group.read(|view| mirror::read_state(view, volume)).await?.target;
+        let is_mirror = target.is_some_and(|target| target.follows());
+        Ok((!has_changed && !is_mirror).then_some(marks))
     }
 
     /// A subscriber deletes the mirrors of volumes that are missing here, so the map must be current.

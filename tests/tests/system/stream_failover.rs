@@ -78,3 +78,43 @@ fn each_restore_of_a_backup_goes_on_above_the_one_before() {
     });
     assert!(lost < first && first < second, "{lost} {first} {second}");
 }
+
+#[test]
+fn a_reversed_source_confirms_nothing() {
+    let home = Cluster::start_secure(1);
+    let others = ["second", "third"].map(|name| {
+        let other = home.start_beside();
+        trust_by(&home, &other, name, &[]);
+        trust_by(&other, &home, "home", &[]);
+        other
+    });
+    let here = home.shell();
+    let [second, third] = others.each_ref().map(Cluster::shell);
+    here.run("weft volume create streams; weft stream create t; echo kept | weft stream produce t");
+    for there in [&second, &third] {
+        there.run("weft mirror create --from home:streams --to streams --continuous --wait; weft mirror pause streams");
+    }
+
+    let lost = produce(&here, "t");
+    second.run("weft mirror promote streams");
+    here.run("weft mirror reverse streams --from second:streams --continuous --wait");
+    third.run("weft mirror resume streams --wait");
+    assert_eq!(third.json("weft mirror promote streams --json")["complete"], false);
+    assert!(produce(&third, "t") > lost);
+}
+
+#[test]
+fn a_topic_is_restored_only_whole_and_goes_on_above_its_former_offsets() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run("weft stream create t; echo kept | weft stream produce t; weft snapshot create root@s");
+    let mut lost = produce(&shell, "t");
+    shell.fails("weft restore /streams/t --from s --overwrite", "delete the topic");
+    assert_eq!(produce(&shell, "t"), lost + 1);
+
+    for _ in 0..2 {
+        lost = produce(&shell, "t");
+        shell.run("weft stream delete t --yes; weft restore /streams/t --from s");
+        assert!(produce(&shell, "t") > lost);
+    }
+}

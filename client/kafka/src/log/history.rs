@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
+use weft_client::fs::PARTITION_XATTR;
 use weft_client::{Refusal, SlotHistory, Swap, VolumeId};
 
 use super::reader::Reader;
@@ -21,7 +22,6 @@ use crate::error::{Error, Result, found};
 use crate::topic::Topic;
 use crate::upkeep::read_time;
 
-const HISTORY: &str = "user.weft.history";
 /// Assumed to exceed the records that a lost log had beyond this one: as many offsets as one batch can stand for.
 const BLIND_GAP: i64 = 1 << 31;
 /// Bounds the empty batches that a damaged attribute can ask for.
@@ -47,7 +47,7 @@ pub(crate) struct History {
     pub(super) moved_at: i64,
     /// The next offset when a mirror was last promoted, a standby took over or the cluster was restored.
     failed_over_at: Option<i64>,
-    /// When it last skipped offsets for such an event.
+    /// When it last skipped offsets for such an event, or else was created.
     skipped_ms: Option<i64>,
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn arrival(slot: &SlotHistory) -> u64 {
 
 impl History {
     pub(crate) async fn read(dir: &Dir) -> Result<History> {
-        let json = dir.xattr(dir.ino(), HISTORY).await?;
+        let json = dir.xattr(dir.ino(), PARTITION_XATTR).await?;
         Ok(json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default())
     }
 
@@ -105,11 +105,15 @@ impl History {
         let dir = &Dir { volume: log.dir.volume.fenced(), ..log.dir.clone() };
         let end = log.offsets().end;
         let stored = History::read(dir).await?;
-        let timeline = Timeline::of(dir, slot).await?;
+        let timeline = Timeline::of(&topic.dir, slot).await?;
 
         let here = Location::of(dir, slot, timeline.name());
 
         let mut history = stored.clone();
+        if history.skipped_ms.is_none() {
+            // A copy of its files has a later birth, but keeps their times.
+            history.skipped_ms = Some(dir.attr.btime.min(log.last_append().await?).millis());
+        }
         if history.location.as_ref() != Some(&here) {
             history.follow(topic, index, &here, slot.swaps.as_deref().unwrap_or_default(), end).await?;
             history.move_to(here, end);
@@ -119,7 +123,7 @@ impl History {
         if slot.swaps.is_some() {
             if topic.settings.skips_after_failover() && stored.may_lack_tail(topic, log, &timeline).await? {
                 let now = read_time(dir.volume.client()).await?.latest;
-                history.skip_failover(end, dir.attr.btime.millis(), now.millis())?;
+                history.skip_failover(end, now.millis())?;
             }
             if let Some(position) = position {
                 history.skip_lost_tail(end, position)?;
@@ -127,7 +131,7 @@ impl History {
         }
 
         if history != stored {
-            dir.set_xattr(dir.ino(), HISTORY, serde_json::to_vec(&history).expect("it is JSON").into()).await?;
+            dir.set_xattr(dir.ino(), PARTITION_XATTR, serde_json::to_vec(&history).expect("it is JSON").into()).await?;
         }
         Ok(history)
     }
@@ -141,8 +145,8 @@ impl History {
         })
     }
 
-    fn skip_failover(&mut self, end: i64, created_ms: i64, now_ms: i64) -> Result<()> {
-        let since_ms = self.skipped_ms.replace(now_ms).unwrap_or(created_ms);
+    fn skip_failover(&mut self, end: i64, now_ms: i64) -> Result<()> {
+        let since_ms = self.skipped_ms.replace(now_ms).unwrap_or(now_ms);
         self.skip_to(end, end.max(self.floor()).saturating_add(gap(now_ms.saturating_sub(since_ms))))
     }
 

@@ -8,6 +8,7 @@ use weft_core::ids::SiteId;
 use weft_core::mirror::promotion::LossMarks;
 use weft_core::site::numbers::NumberSkip;
 
+use super::history::arrival;
 use crate::dir::Dir;
 use crate::error::Result;
 
@@ -24,7 +25,12 @@ const RECENT_S: i64 = 7 * 86_400;
 #[derive(Clone, Copy)]
 pub(crate) struct Timeline {
     site: SiteId,
-    is_clone: bool,
+    /// That of the topic's directory, which tells a copy of its files from the original.
+    born: Timestamp,
+    /// When the volume was made, if it is a clone.
+    cloned: Option<Timestamp>,
+    /// The swap that brought the volume into its slot, or 0.
+    arrived: u64,
     /// The cluster's latest restore or failover.
     skip: Option<NumberSkip>,
     /// When the volume was last a mirror.
@@ -34,11 +40,14 @@ pub(crate) struct Timeline {
 }
 
 impl Timeline {
+    /// `dir` is the topic's.
     pub(crate) async fn of(dir: &Dir, slot: &SlotHistory) -> Result<Timeline> {
         let promotion = dir.volume.mirror_promotion(&dir.cred).await?;
         Ok(Timeline {
             site: dir.volume.client().cluster_map().site,
-            is_clone: dir.volume.info().origin.is_some(),
+            born: dir.attr.btime,
+            cloned: dir.volume.info().origin.as_ref().map(|_| dir.volume.info().created),
+            arrived: arrival(slot),
             skip: slot.skip,
             promoted: promotion.map(|promotion| promotion.time),
             source: promotion.and_then(|promotion| promotion.source),
@@ -46,29 +55,38 @@ impl Timeline {
     }
 
     pub(crate) fn name(&self) -> String {
-        name(self.site, self.skip_count(), self.promoted)
+        self.name_at(self.site, self.skip_count(), self.promoted)
+    }
+
+    fn name_at(&self, site: SiteId, skip: u64, promoted: Option<Timestamp>) -> String {
+        format!("{site}-{skip}-{}-{}", promoted.map_or(0, Timestamp::millis), self.born.millis())
     }
 
     /// Whether it may lack records of a log that was last written on `before`, in a volume that came by the swap `arrived`.
     pub(super) fn has_lost(&self, before: &str, arrived: u64) -> bool {
         let own = self.name();
         // A switchover changes only the site. So does a clone of a mirror, which may be behind.
-        let is_switchover = !self.is_clone && without_site(before) == without_site(&own);
+        let is_same_volume = self.cloned.is_none() || arrived != 0 && arrived == self.arrived;
+        let is_switchover = is_same_volume && without_site(before) == without_site(&own);
         let is_complete_promotion = self.source.is_some_and(|source| {
             let is_latest = self.skip.is_none_or(|skip| Some(skip.time) < self.promoted);
-            is_latest && before == name(source.site, source.skip, source.promoted) && arrived == source.swap
+            is_latest && before == self.name_at(source.site, source.skip, source.promoted) && arrived == source.swap
         });
         before != own && !is_switchover && !is_complete_promotion
     }
 
     /// The same for a log of Weft 0.2.1 or earlier, of which only the time of its last append is known.
     pub(super) fn has_lost_since(&self, appended: Timestamp) -> bool {
-        let incomplete = self.promoted.filter(|_| self.source.is_none());
+        let is_lossless = |source: LossMarks| source.skip == 0 && source.swap == 0 && source.promoted.is_none();
+        let incomplete = self.promoted.filter(|_| !self.source.is_some_and(is_lossless));
         self.skip.map(|skip| skip.time).max(incomplete) >= Some(appended)
     }
 
-    pub(crate) fn has_lost_recently(&self, now: Timestamp) -> bool {
-        self.has_lost_since(Timestamp { secs: now.secs.saturating_sub(RECENT_S), nanos: 0 })
+    /// Whether a topic of this name may have been lost just before this one was created.
+    pub(crate) fn may_replace_lost_topic(&self) -> bool {
+        let since = Timestamp { secs: self.born.secs.saturating_sub(RECENT_S), nanos: 0 };
+        let was_rolled_back = self.arrived != 0 && self.cloned >= Some(since);
+        was_rolled_back || self.has_lost_since(since)
     }
 
     fn skip_count(&self) -> u64 {
@@ -81,10 +99,6 @@ impl Timeline {
 /// Two copies of one log may each go on in turn, and share no counter. The later one thus starts above the earlier one.
 pub(super) fn gap(elapsed_ms: i64) -> i64 {
     FAILOVER_GAP + elapsed_ms.saturating_mul(MAX_RATE).clamp(0, MAX_GAP)
-}
-
-fn name(site: SiteId, skip: u64, promoted: Option<Timestamp>) -> String {
-    format!("{site}-{skip}-{}", promoted.map_or(0, Timestamp::millis))
 }
 
 fn without_site(name: &str) -> Option<&str> {
@@ -100,7 +114,7 @@ mod tests {
     }
 
     fn site(id: u32) -> Timeline {
-        Timeline { site: SiteId(id), is_clone: false, skip: None, promoted: None, source: None }
+        Timeline { site: SiteId(id), born: at(1), cloned: None, arrived: 0, skip: None, promoted: None, source: None }
     }
 
     fn promoted(id: u32, confirmed_by: Option<Timeline>) -> Timeline {
@@ -126,7 +140,21 @@ mod tests {
     fn a_switchover_loses_nothing() {
         assert!(!skips(site(1), site(1)) && !skips(site(1), site(2)));
         assert!(skips(site(1), restored(site(1), 60)) && skips(site(1), restored(site(2), 60)));
-        assert!(skips(site(1), Timeline { is_clone: true, ..site(2) }));
+
+        let clone = Timeline { cloned: Some(at(5)), ..site(2) };
+        assert!(skips(site(1), clone));
+        assert!(!Timeline { arrived: 7, ..clone }.has_lost(&site(1).name(), 7), "it was rolled back before");
+    }
+
+    #[test]
+    fn a_new_topic_may_replace_one_that_any_recent_loss_took() {
+        let rolled_back = Timeline { cloned: Some(at(50)), arrived: 7, ..site(1) };
+        let failed_back = promoted(1, Some(promoted(2, None)));
+        for lossy in [rolled_back, failed_back, promoted(2, None), restored(site(1), 50)] {
+            assert!(Timeline { born: at(60), ..lossy }.may_replace_lost_topic());
+            assert!(!Timeline { born: at(60 + RECENT_S), ..lossy }.may_replace_lost_topic());
+        }
+        assert!(!Timeline { born: at(60), ..promoted(2, Some(site(1))) }.may_replace_lost_topic());
     }
 
     #[test]
