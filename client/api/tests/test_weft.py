@@ -370,6 +370,41 @@ def test_nested_runs_inherit_from_their_parent(ada, client, experiment, run):
             ada.use().get_run(child)
 
 
+def test_a_late_input_closes_a_copy_of_nested_runs(ada, ours, client, experiment, name, run):
+    child = client.create_run(experiment, tags={"mlflow.parentRunId": run}).info.run_id
+    client.log_text(child, "rows", "rows.csv")
+    weft("model", "publish", f"weft:/experiments/{experiment}/runs", f"/models/{name}")
+    assert versions(ada.use(), name) == ["1"]
+
+    ours.use().log_inputs(run, governed_inputs()[1])
+    assert versions(ada.use(), name) == []
+
+
+def test_a_version_of_a_nested_run_has_the_inputs_of_its_parent(client, experiment, name, run):
+    client.log_inputs(run, governed_inputs()[1])
+    child = client.create_run(experiment, tags={"mlflow.parentRunId": run}).info.run_id
+    for each in run, child:
+        client.log_text(each, "weights", "model/weights")
+        client.create_model_version(name, f"runs:/{each}/model", run_id=each)
+
+    of_parent, of_child = (weft("lineage", f"/models/{name}@{version}") for version in (1, 2))
+    assert "*.csv" in of_parent and "*.csv" in of_child
+
+
+def test_a_nested_run_of_a_removed_parent_is_an_orphan(client, experiment, run):
+    child = client.create_run(experiment, tags={"mlflow.parentRunId": run}).info.run_id
+    weft("rm", "-r", f"/experiments/{experiment}/runs/{run}")
+    policy = governed_inputs()[0]
+    assert child in weft("policy", "set", policy, "--strict", "--orphans", "restrict", "--dry-run")
+
+
+def test_a_refused_nested_run_is_not_created(ada, ours, client, experiment, run):
+    client.log_inputs(run, governed_inputs()[1])
+    with pytest.raises(MlflowException, match="parent run"):
+        ada.use().create_run(experiment, tags={"mlflow.parentRunId": run})
+    assert len(ours.use().search_runs([experiment])) == 1
+
+
 def test_an_older_version_does_not_stand_in_for_a_closed_one(ada, ours, client, experiment, name, source):
     hidden = client.create_run(experiment).info.run_id
     client.log_inputs(hidden, governed_inputs()[1])

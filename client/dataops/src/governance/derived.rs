@@ -72,7 +72,7 @@ enum Source {
     Governed(String),
     /// A directory, with the products that are below it now.
     Tree(String),
-    /// A version or volume that cannot be found, so that its own inputs and policies are unknown.
+    /// A product or volume that cannot be found, so that its own inputs and policies are unknown.
     Missing(String),
     /// A version that may have been read. If the policy reaches it, the product is an orphan.
     Possible(usize),
@@ -292,7 +292,15 @@ impl Graph<'_> {
             found.extend(copies.into_iter().map(Source::Node));
         }
         found.extend(self.runs_and_models(node).into_iter().map(Source::Node));
+        found.extend(self.removed_runs_and_models(node));
         found
+    }
+
+    /// Those that alone have recorded a part of its lineage. A version repeats the inputs of its run.
+    fn removed_runs_and_models(&self, node: &Node) -> Vec<Source> {
+        let Document { model_inputs, run_id, parent_run, .. } = &node.document;
+        let named = model_inputs.iter().chain([run_id, parent_run]).filter(|id| !id.is_empty());
+        named.filter(|id| self.get(Key::Id(id.to_string())).is_empty()).cloned().map(Source::Missing).collect()
     }
 
     fn runs_and_models(&self, node: &Node) -> Vec<usize> {

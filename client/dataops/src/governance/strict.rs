@@ -155,6 +155,11 @@ async fn record_search(fs: &Fs, name: &str, events: Option<u64>, done: &Coverage
         return Ok(());
     }
 
+    // The caller has not seen the doubts of the cluster's search.
+    if done.needs_cluster_search {
+        return Ok(Box::pin(fs.client().govern(Change::MarkUncovered { policy: name.into() })).await?);
+    }
+
     // If another build hashes differently, the same results are only reported once more.
     let mut hasher = DefaultHasher::new();
     for dir in &done.doubtful {
@@ -163,9 +168,7 @@ async fn record_search(fs: &Fs, name: &str, events: Option<u64>, done: &Coverage
     let fingerprint = if done.doubtful.is_empty() { 0 } else { hasher.finish() };
 
     Box::pin(fs.client().govern(Change::NoteDoubts { policy: name.into(), fingerprint })).await?;
-    if done.needs_cluster_search {
-        Box::pin(fs.client().govern(Change::MarkUncovered { policy: name.into() })).await?;
-    } else if let Some(events) = events {
+    if let Some(events) = events {
         Box::pin(fs.client().govern(Change::MarkCovered { policy: name.into(), events })).await?;
     }
     Ok(())

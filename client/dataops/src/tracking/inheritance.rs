@@ -12,8 +12,7 @@ use weft_client::inheritance::Inherited;
 
 use super::experiment::{MODELS, RUNS};
 use super::run::MAX_TAG_CHARS;
-use super::{Dataset, LoggedModel, ModelId, Roots, Run, RunId, Tracking, logged_model, runs};
-use super::{PARENT_TAG, Pairs};
+use super::{Dataset, LoggedModel, ModelId, PARENT_TAG, Pairs, Roots, Run, RunId, Tracking, logged_model, runs};
 use crate::RevisionCache;
 use crate::dir::Dir;
 use crate::error::{At, Error, Result, optional, visible};
@@ -46,18 +45,38 @@ impl Tracking {
         Ok(origins)
     }
 
-    /// Treats the parent that these tags name as an input: a nested run works on the data that its parent has logged.
-    pub(super) async fn inherit_parent(&self, id: RunId, tags: &Pairs) -> Result<()> {
-        let Some(parent) = tags.get(PARENT_TAG).and_then(|parent| parent.parse::<RunId>().ok()) else { return Ok(()) };
-        if !self.fs.client().is_authenticated() {
-            return Ok(());
-        }
-
+    /// The parent that these tags name, as an input: a nested run works on the data that its parent has logged.
+    pub(super) async fn parent_origins(&self, tags: &Pairs) -> Result<Option<Origins>> {
+        let Some(parent) = parent_of(tags).filter(|_| self.fs.client().is_authenticated()) else { return Ok(None) };
         let mut origins = Origins::default();
         if visible(origins.add_path(&self.fs, &self.run_path(parent), &format!("runs:/{parent}")).await)?.is_none() {
-            return Ok(());
+            return Ok(None);
         }
 
+        if let Some(Inherited { policy, .. }) = origins.policies.inherited().first()
+            && self.run(parent).await.is_err_and(|error| error.is_denied())
+        {
+            return Err(Error::Denied(format!(
+                "you may not read the parent run {parent}, and a nested run inherits its policy {policy}"
+            )));
+        }
+        Ok(Some(origins))
+    }
+
+    /// The readable runs that a run is nested in, from the innermost.
+    pub(super) async fn ancestors(&self, run: &Run) -> Result<Vec<Run>> {
+        let mut seen = BTreeSet::from([run.id]);
+        let mut all: Vec<Run> = Vec::new();
+        while let Some(parent) = parent_of(&all.last().unwrap_or(run).tags).filter(|parent| seen.insert(*parent))
+            && let Some(parent) = visible(self.run(parent).await)?
+        {
+            all.push(parent);
+        }
+        Ok(all)
+    }
+
+    pub(super) async fn inherit_parent(&self, id: RunId, parent: Option<Origins>) -> Result<()> {
+        let Some(origins) = parent else { return Ok(()) };
         let dir = self.writable_run(id).await?;
         origins.policies.apply(&self.fs, &dir.volume, dir.attr.ino).await?;
         let record = async {
@@ -165,6 +184,10 @@ impl Tracking {
         let present = governing(&self.fs, &dir.path).await?;
         Ok(needed.iter().all(|policy| present.strict.contains(policy) || present.attached.contains(policy)))
     }
+}
+
+fn parent_of(tags: &Pairs) -> Option<RunId> {
+    tags.get(PARENT_TAG)?.parse().ok()
 }
 
 /// Puts a warning before a run's earlier ones.

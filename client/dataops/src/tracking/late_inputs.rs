@@ -30,16 +30,17 @@ struct Search {
     seen: BTreeSet<(String, Vec<String>)>,
     /// The pairs that have been queued again.
     postponed: BTreeSet<(String, String)>,
-    /// Whether the consumers of the directories above a result count too.
-    looks_above: bool,
+    /// The highest among the runs that it has reached.
+    unindexed: Unindexed,
     errors: Vec<Error>,
     /// One of the errors is about a result that exists, and lacks a policy.
     has_open_result: bool,
 }
 
 /// Whether a run has results that the index of dependents lacks.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Unindexed {
+    #[default]
     None,
     /// It may have output, but is young and still running.
     Unlikely,
@@ -73,8 +74,7 @@ impl Tracking {
             return Ok(());
         }
 
-        let unindexed = Box::pin(self.unindexed(dir, run.id)).await?;
-        let Search { mut errors, has_open_result, .. } = Box::pin(self.cover_indexed(&dir.path, unindexed)).await;
+        let Search { mut errors, has_open_result, unindexed, .. } = Box::pin(self.cover_indexed(&dir.path)).await;
         if let Some(at) = errors.iter().position(Error::is_transient) {
             return Err(errors.swap_remove(at));
         }
@@ -121,14 +121,13 @@ impl Tracking {
         }
     }
 
-    async fn unindexed(&self, dir: &Dir, id: RunId) -> Result<Unindexed> {
-        let run = self.run(id).await?;
+    async fn unindexed(&self, dir: &str, run: &Run) -> Result<Unindexed> {
         if !matches!(run.status, Status::Running | Status::Scheduled) || run.end_ms.is_some() {
             return Ok(Unindexed::Possible);
         }
 
-        let artifacts = join(&dir.path, ARTIFACTS);
-        let mut has_files = !models_of(&run).is_empty();
+        let artifacts = join(dir, ARTIFACTS);
+        let mut has_files = !models_of(run).is_empty();
         if let Some(mut entries) = optional(self.fs.read_dir(&artifacts).await)? {
             has_files |= entries.try_next().await?.is_some();
         }
@@ -137,7 +136,7 @@ impl Tracking {
             return Ok(Unindexed::None);
         }
 
-        let is_old = now_ms() - dir.attr.btime.millis() > YOUNG_RUN_MS;
+        let is_old = now_ms() - self.fs.metadata(dir).await?.btime.millis() > YOUNG_RUN_MS;
         Ok(if is_old { Unindexed::Possible } else { Unindexed::Unlikely })
     }
 
@@ -163,9 +162,8 @@ impl Tracking {
         Ok(())
     }
 
-    async fn cover_indexed(&self, run: &str, unindexed: Unindexed) -> Search {
-        // A directory above a run without output has passed on nothing of it.
-        let mut search = Search { looks_above: unindexed != Unindexed::None, ..Search::default() };
+    async fn cover_indexed(&self, run: &str) -> Search {
+        let mut search = Search::default();
         let added = Box::pin(self.add_results(run, &mut search)).await;
         search.errors.extend(added.err());
 
@@ -203,16 +201,7 @@ impl Tracking {
             return Ok(());
         }
 
-        let mut lacking = consumers::lacking(&self.fs, dir, &policies).await?;
-        if search.looks_above {
-            lacking.extend(Box::pin(consumers::lacking_above(&self.fs, dir, &policies)).await?);
-        }
-        for consumer in lacking {
-            match consumer {
-                Ok(path) => search.left.push_back((dir.to_string(), path)),
-                Err(error) => search.errors.push(error),
-            }
-        }
+        search.add(dir, consumers::lacking(&self.fs, dir, &policies).await?);
 
         let (parent, name) = split(dir);
         if let Ok(id) = name.parse::<RunId>() {
@@ -220,6 +209,7 @@ impl Tracking {
                 return Err(Error::Conflict(format!("the logged models of {dir} are outside this gateway")));
             }
             let run = self.run(id).await?;
+            search.unindexed = search.unindexed.max(Box::pin(self.unindexed(dir, &run)).await?);
             for model in models_of(&run) {
                 let path = self.logged_model_path(model);
                 if optional(self.fs.metadata(&path).await)?.is_some() {
@@ -236,7 +226,23 @@ impl Tracking {
                 }
             }
         }
+
+        // A directory above runs without output has passed on nothing of them.
+        if search.unindexed != Unindexed::None {
+            search.add(dir, Box::pin(consumers::lacking_above(&self.fs, dir, &policies)).await?);
+        }
         Ok(())
+    }
+}
+
+impl Search {
+    fn add(&mut self, input: &str, consumers: Vec<Result<String>>) {
+        for consumer in consumers {
+            match consumer {
+                Ok(path) => self.left.push_back((input.to_string(), path)),
+                Err(error) => self.errors.push(error),
+            }
+        }
     }
 }
 

@@ -241,17 +241,31 @@ impl Tracking {
                 options.inputs.push(uri);
             }
             let run = run.unwrap_or_default();
-            for dataset in &run.datasets {
-                options.inputs.push(self.input(dataset).await?);
-                if dataset.release.is_none() {
-                    self.add_dataset(origins, dataset).await?;
-                }
+            for user in [&run].into_iter().chain(&Box::pin(self.ancestors(&run)).await?) {
+                Box::pin(self.add_inputs_of(user, &mut options.inputs, origins)).await?;
             }
             describe(&mut options, run, model.unwrap_or_default());
         }
 
         let registration = Registration { source, run_id, run_link, model_id, labels: tags, ..Registration::default() };
         Ok((options, Registration { time_ms: self.creation_ms(), ..registration }))
+    }
+
+    /// A version repeats them, since its run may be removed.
+    async fn add_inputs_of(&self, run: &Run, inputs: &mut Vec<String>, origins: &mut Origins) -> Result<()> {
+        for dataset in &run.datasets {
+            let input = self.input(dataset).await?;
+            if !inputs.contains(&input) {
+                inputs.push(input);
+            }
+            if dataset.release.is_none() {
+                self.add_dataset(origins, dataset).await?;
+            }
+        }
+        for model in &run.model_inputs {
+            visible(self.add_location(origins, &format!("models:/{model}")).await)?;
+        }
+        Ok(())
     }
 
     /// A manifest copies the parameters and metrics of a run or logged model, so their policies must hold for it too.

@@ -38,6 +38,7 @@ impl Tracking {
         check_length("the user", user, MAX_TAG_CHARS)?;
         let parent = self.writable_experiment(experiment).await?;
         let location = experiment::read(&parent, experiment).await?.artifact_location;
+        let origins = Box::pin(self.parent_origins(&tags)).await?;
 
         let request = ("run", user, start_ms, &tags);
         let claim = self.claim(parent.child(REQUESTS).await?, &request, Overlap::Separate).await?;
@@ -50,7 +51,7 @@ impl Tracking {
 
         let store = async {
             let run = store_new(&parent.child(experiment::RUNS).await?, &id.to_string(), DOCUMENT, run).await?;
-            Box::pin(self.inherit_parent(id, &run.tags)).await?;
+            Box::pin(self.inherit_parent(id, origins)).await?;
             Ok(run)
         };
         let stored = store.await;
@@ -69,7 +70,8 @@ impl Tracking {
     pub async fn log(&self, id: RunId, mut batch: Batch) -> Result<()> {
         batch.check()?;
         let dir = self.writable_run(id).await?;
-        Box::pin(self.inherit_parent(id, &batch.tags)).await?;
+        let origins = Box::pin(self.parent_origins(&batch.tags)).await?;
+        Box::pin(self.inherit_parent(id, origins)).await?;
         if !batch.params.is_empty() || !batch.tags.is_empty() {
             let add = |run: &mut Run| {
                 run.tags.extend(batch.tags.clone());

@@ -167,6 +167,8 @@ class Tracking:
             info = run.info
             # Only this call takes tags of any name and length. The parent may not have its id yet.
             tags = records.tags(as_json(run.data))
+            if tags.get(records.PARENT_TAG) in self.listing.deleted_runs:
+                self.report.add("skipped", f"any inherited policies of run {old_id}", "its parent is deleted")
             for key in records.PARENT_TAG, "mlflow.runName":
                 tags.pop(key, None)
 
