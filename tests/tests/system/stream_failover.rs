@@ -105,7 +105,7 @@ fn a_reversed_source_confirms_nothing() {
 
 #[test]
 fn a_topic_is_restored_only_whole_and_goes_on_above_its_former_offsets() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_secure(1);
     let shell = cluster.shell();
     shell.run("weft stream create t; echo kept | weft stream produce t; weft snapshot create root@s");
     let mut lost = produce(&shell, "t");
