@@ -381,17 +381,17 @@ impl Job<'_> {
                 }
                 return Ok(None);
             }
-            Some(Found::Inode(attr)) if self.options.overwrite && !is_dir && attr.kind != Kind::Directory => {
-                if self.is_partition(parent).await? {
-                    self.logs.lock().push(path);
-                    return Ok(None);
-                }
-            }
+            Some(Found::Inode(attr)) if self.options.overwrite && !is_dir && attr.kind != Kind::Directory => {}
             Some(_) => {
                 self.restored.lock().kept.push(path);
                 return Ok(None);
             }
             None => {}
+        }
+
+        if existing.is_some() && self.is_partition(parent).await? {
+            self.logs.lock().push(path);
+            return Ok(None);
         }
 
         let entry = ResolvedParent { volume: self.now.clone(), parent, name };
