@@ -107,7 +107,8 @@ fn a_reversed_source_confirms_nothing() {
 fn a_topic_is_restored_only_whole_and_goes_on_above_its_former_offsets() {
     let cluster = Cluster::start_secure(1);
     let shell = cluster.shell();
-    shell.run("weft stream create t; echo kept | weft stream produce t; weft snapshot create root@s");
+    shell.run("weft volume create streams; weft stream create t");
+    shell.run("echo kept | weft stream produce t; weft snapshot create streams@s");
     let mut lost = produce(&shell, "t");
     shell.fails("weft restore /streams/t --from s --overwrite", "delete the topic");
     assert_eq!(produce(&shell, "t"), lost + 1);
