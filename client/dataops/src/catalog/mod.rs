@@ -341,32 +341,38 @@ impl Catalog {
         }
     }
 
-    /// Adds the caller's access to what each entry describes, and drops the entries whose directory is gone.
+    /// Adds the caller's access to what each entry describes, and drops the entries and versions that are gone.
     async fn listed(&self, entries: Vec<(EntryId, Entry)>) -> Result<Vec<Listed>> {
-        let mut slots = BTreeMap::<_, Vec<_>>::new();
+        let mut slots = BTreeMap::<_, (Vec<_>, Vec<_>)>::new();
         for ((slot, dir), entry) in &entries {
-            slots.entry(*slot).or_default().push((*dir, entry.versions.last().copied().unwrap_or(0)));
+            let (dirs, versions) = slots.entry(*slot).or_default();
+            dirs.push(*dir);
+            versions.extend(entry.versions.iter().map(|version| (*dir, *version)));
         }
 
         let mut found = BTreeMap::new();
-        for (slot, mut described) in slots {
+        let mut present = BTreeMap::new();
+        for (slot, (dirs, versions)) in slots {
             let Some(volume) = self.volume(slot).await? else { continue };
-            let dirs: Vec<_> = described.iter().map(|(dir, _)| *dir).collect();
             let inspections = inspect_all(&self.fs, &volume, &dirs).await?;
             found.extend(dirs.iter().map(|dir| (slot, *dir)).zip(inspections));
 
-            // A version may have policies that its path lacks.
-            described.retain(|(_, version)| *version != 0);
-            for some in described.chunks(INSPECTED) {
+            for some in versions.chunks(INSPECTED) {
                 let inspections = volume.inspect_versions(self.fs.cred(), some).await?;
-                let versions = some.iter().map(|(dir, _)| (slot, *dir)).zip(inspections);
-                found.extend(versions.filter(|(_, inspection)| inspection.is_some()));
+                let keys = some.iter().map(|(dir, version)| ((slot, *dir), *version));
+                present.extend(keys.zip(inspections).filter_map(|(key, inspection)| Some((key, inspection?))));
             }
         }
 
         let mut listed = Vec::new();
         for (id, mut entry) in entries {
-            let Some(Some(data)) = found.remove(&id) else { continue };
+            let Some(Some(mut data)) = found.remove(&id) else { continue };
+            // A version may have policies that its path lacks. Nodes below feature level 12 find no version.
+            if let Some(newest) = entry.versions.last().and_then(|newest| present.get(&(id, *newest))) {
+                data = newest.clone();
+                entry.versions.retain(|version| present.contains_key(&(id, *version)));
+            }
+
             // Columns without a type may be a record. The servers withhold them by policies, but not by permissions.
             if !data.readable {
                 entry.columns.retain(|column| column.kind.is_some());

@@ -296,9 +296,14 @@ async fn the_catalog_shows_what_a_killed_publisher_has_committed() {
     shell.run("echo 1 >f; weft model publish f /m");
     let ledger = Fs::new(client.clone(), root.clone()).locate("/m").await.unwrap();
     let publish = "weft model publish f /m";
-    let retire_all = "weft model retire /m@1; weft model retire /m@3";
-    let changes: [(&str, &[u64]); 5] =
-        [(publish, &[1, 2]), ("weft model retire /m@2", &[1]), (publish, &[1, 3]), (retire_all, &[]), (publish, &[4])];
+    let changes: [(&str, &[u64]); 6] = [
+        (publish, &[1, 2]),
+        ("weft model retire /m@2", &[1]),
+        (publish, &[1, 3]),
+        ("weft model retire /m@1", &[3]),
+        ("weft model retire /m@3", &[]),
+        (publish, &[4]),
+    ];
     for (change, expected) in changes {
         shell.run("weft catalog add /m");
         let before = client.catalog_entries(None).await.unwrap().remove(0).document;
