@@ -136,13 +136,12 @@ async fn resolve_in_cluster(fs: &Fs, given: &str, pin_id: u64) -> Result<Input> 
     let root = loop {
         let resolved = fs.locate(dir).await?;
         if resolved.found.flags().has(Flags::LEDGER) {
+            let named = release(fs, dir, &below.map_or(Ok(Ref::latest()), str::parse)?).await?;
             if resolved.volume.is_live() {
-                return release(fs, dir, &below.map_or(Ok(Ref::latest()), str::parse)?).await;
+                return Ok(Input::Release(named));
             }
-            if let Some(version) = below.and_then(|name| name.parse().ok())
-                && let Some(live) = Box::pin(live_release(fs, dir, version)).await?
-            {
-                return Ok(live);
+            if let Some(live) = Box::pin(live_release(fs, dir, named.version)).await? {
+                return Ok(Input::Release(live));
             }
         }
         if resolved.found.ino == Ino::ROOT {
@@ -169,12 +168,12 @@ async fn resolve_in_cluster(fs: &Fs, given: &str, pin_id: u64) -> Result<Input> 
     }
 }
 
-async fn release(fs: &Fs, path: &str, at: &Ref) -> Result<Input> {
-    Ok(Input::Release(Ledger::open(fs, path).await?.release(at).await?.id()))
+async fn release(fs: &Fs, path: &str, at: &Ref) -> Result<ReleaseId> {
+    Ok(Ledger::open(fs, path).await?.release(at).await?.id())
 }
 
 /// A version in a snapshot, as the release that it is today. `None` once it is retired: then only the snapshot keeps it.
-async fn live_release(fs: &Fs, in_snapshot: &str, version: u64) -> Result<Option<Input>> {
+async fn live_release(fs: &Fs, in_snapshot: &str, version: u64) -> Result<Option<ReleaseId>> {
     let then = Ledger::open(fs, in_snapshot).await?;
     let live = fs.client().volume_by_id(then.volume.id()).await?;
     if !identity::has(fs, &live, (&then.version_dir(version).await?).into()).await? {

@@ -334,7 +334,7 @@ fn a_version_that_is_named_in_a_snapshot_is_kept() {
     let shell = cluster.shell();
     shell.run(
         "weft volume create v; echo rows >f; weft dataset publish f /v/d; weft snapshot create v@s; weft snapshot create v@t
-        weft model publish f /m --input /v/.snapshot/s/d@1; weft model publish f /m --input /v/.snapshot/s/d/1/f
+        weft model publish f /m --input /v/.snapshot/s/d; weft model publish f /m --input /v/.snapshot/s/d/1/f
         weft dataset publish weft:/v/.snapshot/t/d@1 /copy",
     );
     let downstream = shell.run("weft lineage /v/d@1 --downstream");
@@ -354,4 +354,5 @@ fn a_version_that_is_named_in_a_snapshot_is_kept() {
 
     assert!(shell.run("weft dataset erase /v/d@1 --reason request 2>&1").contains("a path in snapshot v@s"));
     assert!(shell.run("weft lineage /m@3").contains("ERASED"));
+    shell.fails("weft model publish f /m --input /v/.snapshot/s/d/1/f", "erased");
 }
