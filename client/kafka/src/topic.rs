@@ -24,7 +24,7 @@ const DEFAULT_SEGMENT_BYTES: u64 = 64 << 20;
 /// A topic is renamed to this and its id before it is removed. No topic can have such a name.
 const DELETED: &str = ".@deleted-";
 /// No timeline has this name, so the partitions of such a topic skip offsets.
-const LOST_TIMELINE: &str = "lost";
+pub(crate) const LOST_TIMELINE: &str = "lost";
 /// Calls in flight for the partitions of a topic, or for the topics of a directory.
 pub(crate) const CONCURRENCY: usize = 32;
 pub(crate) const READ: u8 = 0o5;

@@ -204,3 +204,16 @@ def test_a_topic_that_a_restored_copy_may_lack_starts_above_its_former_offsets()
         assert send(gateway.config, "after", ["v"])[0] >= 2**28
         weft("stream", "create", "new")
         assert send(gateway.config, "new", ["v"]) == [0]
+
+
+def test_a_topic_that_is_lost_twice_starts_higher_each_time():
+    weft("volume", "create", "twice")
+    weft("snapshot", "create", "twice@empty")
+    starts = []
+    for _ in range(2):
+        weft("snapshot", "rollback", "twice@empty")
+        with Gateway("--streams", "/twice/streams") as gateway:
+            starts += send(gateway.config, "t", ["v"])
+        # A second stands for 64,000 records.
+        time.sleep(1)
+    assert starts[1] - starts[0] >= 64_000

@@ -52,7 +52,7 @@ use error::at;
 pub use error::{Error, Result};
 pub use file::File;
 pub use open::OpenOptions;
-pub use restore::{PARTITION_XATTR, RestoreOptions, Restored};
+pub use restore::{RestoreOptions, Restored};
 pub use walk::WalkOptions;
 
 /// Bytes read or written per call to the layer below.

@@ -4,6 +4,7 @@
 //! restore can be repeated. The tree is built in place: a policy may govern its path, and no other.
 
 mod marks;
+mod topics;
 
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
@@ -32,10 +33,6 @@ use crate::{ResolvedParent, Volume};
 
 /// Files that are restored at the same time.
 const CONCURRENCY: usize = 16;
-
-/// Marks the directory of a topic's partition, and records where its log was written.
-#[doc(hidden)]
-pub const PARTITION_XATTR: &str = "user.weft.history";
 
 /// What to restore, and where.
 #[derive(Clone, Debug, Default)]
@@ -77,7 +74,7 @@ impl Fs {
     ///
     /// # Errors
     /// No snapshot has the path; another file is at it (EEXIST); the copy would lose a policy that the caller cannot
-    /// attach. Files were erased (EACCES), or would overwrite a topic's log (EINVAL); all others have then been restored.
+    /// attach. Files were erased (EACCES), or would overwrite a topic (EINVAL); all others have then been restored.
     pub async fn restore(&self, path: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
         let path = path.as_ref();
         let (live, names, shown) = self.split_at_volume(path).await?;
@@ -99,7 +96,7 @@ impl Fs {
             options,
             links: Mutex::default(),
             erased: Mutex::default(),
-            logs: Mutex::default(),
+            topics: Mutex::default(),
             restored: Mutex::new(restored),
         };
 
@@ -139,13 +136,14 @@ impl Fs {
             return Err(Error::new(first.as_path(), Refusal::new(Reason::Erased, why)));
         }
 
-        if let Some(first) = job.logs.into_inner().into_iter().min() {
-            let why =
-                "a topic's log is not overwritten: delete the topic, and restore it. All other files were restored";
+        if let Some(first) = job.topics.into_inner().into_iter().min() {
+            let why = "a topic is not overwritten: delete the topic, and restore it. All other files were restored";
             return Err(Error::new(first, Refusal::Invalid { why: why.into() }));
         }
 
-        let restored = job.restored.into_inner();
+        let mut restored = job.restored.into_inner();
+        restored.kept.sort();
+        restored.kept.dedup();
         if restored.kept.contains(&target) {
             return Err(Error::new(target, Refusal::Exists { ino: Ino(0) }));
         }
@@ -246,8 +244,8 @@ struct Job<'a> {
     links: Mutex<BTreeMap<Ino, Ino>>,
     /// The files that were left out.
     erased: Mutex<Vec<PathBuf>>,
-    /// Those that were not overwritten, since a partition would give out its offsets again.
-    logs: Mutex<Vec<PathBuf>>,
+    /// Those of topics, which were not overwritten.
+    topics: Mutex<Vec<PathBuf>>,
     restored: Mutex<Restored>,
 }
 
@@ -291,6 +289,7 @@ impl Job<'_> {
     async fn fill(&self, top: Dir) -> Result<()> {
         let mut left = vec![top];
         let mut made = Vec::new();
+        let mut settings = Vec::new();
         while let Some(dir) = left.pop() {
             let mut after = None;
             loop {
@@ -313,7 +312,10 @@ impl Job<'_> {
                         marks: dir.marks.clone(),
                     })
                 });
-                let (linked, single): (Vec<Item>, Vec<Item>) = items.partition(|item| is_linked(&item.source));
+                let (last, items): (Vec<Item>, Vec<Item>) = items.partition(is_topic_settings);
+                settings.extend(last);
+
+                let (linked, single): (Vec<_>, Vec<_>) = items.into_iter().partition(|item| is_linked(&item.source));
                 for (items, concurrency) in [(single, CONCURRENCY), (linked, 1)] {
                     let restored =
                         futures::stream::iter(items).map(|item| self.restore(item)).buffer_unordered(concurrency);
@@ -327,6 +329,11 @@ impl Job<'_> {
             if dir.is_new {
                 made.push(dir);
             }
+        }
+
+        // Only now does a topic exist, for its clients and for a repetition of this restore.
+        for item in settings {
+            Box::pin(self.restore(item)).await?;
         }
 
         for dir in made.iter().rev() {
@@ -371,10 +378,6 @@ impl Job<'_> {
                 self.keep_policies(&source, attr.ino).await?;
                 return Ok(Some(Dir { source, ino: attr.ino, path, is_new: false, marks }));
             }
-            None if is_dir => {
-                let ino = self.make_directory(&source, parent, &name, &marks).await?;
-                return Ok(Some(Dir { source, ino, path, is_new: true, marks: Marks::new() }));
-            }
             Some(Found::Inode(attr)) if is_same => {
                 if is_linked(&source) {
                     self.links.lock().entry(source.ino).or_insert(attr.ino);
@@ -389,9 +392,17 @@ impl Job<'_> {
             None => {}
         }
 
-        if existing.is_some() && self.is_partition(parent).await? {
-            self.logs.lock().push(path);
+        if Box::pin(topics::is_in_topic(self.fs, &path, is_dir)).await? {
+            match self.options.overwrite {
+                true => self.topics.lock().push(path),
+                false => self.restored.lock().kept.extend(path.parent().map(PathBuf::from)),
+            }
             return Ok(None);
+        }
+
+        if is_dir {
+            let ino = self.make_directory(&source, parent, &name, &marks).await?;
+            return Ok(Some(Dir { source, ino, path, is_new: true, marks: Marks::new() }));
         }
 
         let entry = ResolvedParent { volume: self.now.clone(), parent, name };
@@ -411,11 +422,6 @@ impl Job<'_> {
     async fn is_same(&self, source: &Attr, existing: &Attr) -> crate::Result<bool> {
         let comparison = Comparison { cred: &self.fs.cred, then: &self.then, source, now: &self.now, existing };
         comparison.is_same().boxed().await
-    }
-
-    async fn is_partition(&self, dir: Ino) -> crate::Result<bool> {
-        let names = self.now.list_xattr(&self.fs.cred, dir).await?;
-        Ok(names.iter().any(|name| name[..] == *PARTITION_XATTR.as_bytes()))
     }
 
     async fn existing(&self, parent: Ino, name: &Name) -> crate::Result<Option<Found>> {
@@ -585,6 +591,10 @@ impl Job<'_> {
         };
         self.now.setattr(cred, ino, rest).await.map(drop)
     }
+}
+
+fn is_topic_settings(item: &Item) -> bool {
+    item.source.kind == Kind::File && item.name.as_bytes() == topics::SETTINGS.as_bytes()
 }
 
 fn is_linked(source: &Attr) -> bool {

@@ -104,6 +104,28 @@ fn a_reversed_source_confirms_nothing() {
 }
 
 #[test]
+fn a_restore_mixes_no_older_files_into_a_topic() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run(
+        "weft volume create streams; weft stream create t; echo old | weft stream produce t
+        weft snapshot create streams@s; weft stream alter t --partitions 3",
+    );
+    let settings = shell.run("weft cat /streams/t/topic.json");
+    shell.fails("weft restore /streams --from s --overwrite", "delete the topic");
+    assert_eq!(shell.run("weft cat /streams/t/topic.json"), settings);
+
+    // As retention does.
+    let segment = "/streams/t/0/00000000000000000000.log";
+    let said = shell.run(&format!("weft rm {segment}; weft restore /streams --from s 2>&1"));
+    assert!(said.contains("/streams/t/0") && !shell.run("weft ls /streams/t/0").contains(".log"), "{said}");
+
+    // As an interrupted restore leaves it.
+    shell.run("weft rm /streams/t/topic.json; weft restore /streams --from s");
+    assert_eq!(shell.run("weft stream consume t --from-beginning").trim(), "old");
+}
+
+#[test]
 fn a_topic_is_restored_only_whole_and_goes_on_above_its_former_offsets() {
     let cluster = Cluster::start_secure(1);
     let shell = cluster.shell();

@@ -11,17 +11,17 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use weft_client::fs::PARTITION_XATTR;
-use weft_client::{Refusal, SlotHistory, Swap, VolumeId};
+use weft_client::{Ino, Refusal, SlotHistory, Swap, Timestamp, VolumeId};
 
 use super::reader::Reader;
 use super::timeline::{FAILOVER_GAP, Timeline, gap};
 use crate::Code;
 use crate::dir::Dir;
 use crate::error::{Error, Result, found};
-use crate::topic::Topic;
+use crate::topic::{LOST_TIMELINE, Topic};
 use crate::upkeep::read_time;
 
+const HISTORY: &str = "user.weft.history";
 /// Assumed to exceed the records that a lost log had beyond this one: as many offsets as one batch can stand for.
 const BLIND_GAP: i64 = 1 << 31;
 /// Bounds the empty batches that a damaged attribute can ask for.
@@ -89,7 +89,7 @@ pub(crate) fn arrival(slot: &SlotHistory) -> u64 {
 
 impl History {
     pub(crate) async fn read(dir: &Dir) -> Result<History> {
-        let json = dir.xattr(dir.ino(), PARTITION_XATTR).await?;
+        let json = dir.xattr(dir.ino(), HISTORY).await?;
         Ok(json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default())
     }
 
@@ -112,7 +112,7 @@ impl History {
         let mut history = stored.clone();
         if history.skipped_ms.is_none() {
             // A copy of its files has a later birth, but keeps their times.
-            history.skipped_ms = Some(dir.attr.btime.min(log.last_append().await?).millis());
+            history.skipped_ms = Some(earliest_birth(topic, dir).await?.min(log.last_append().await?).millis());
         }
         if history.location.as_ref() != Some(&here) {
             history.follow(topic, index, &here, slot.swaps.as_deref().unwrap_or_default(), end).await?;
@@ -131,7 +131,7 @@ impl History {
         }
 
         if history != stored {
-            dir.set_xattr(dir.ino(), PARTITION_XATTR, serde_json::to_vec(&history).expect("it is JSON").into()).await?;
+            dir.set_xattr(dir.ino(), HISTORY, serde_json::to_vec(&history).expect("it is JSON").into()).await?;
         }
         Ok(history)
     }
@@ -247,6 +247,14 @@ impl Location {
         let info = dir.volume.info();
         Location { timeline, volume: info.id.0, slot: info.slot.0, arrived: arrival(slot) }
     }
+}
+
+/// That of the partition in `dir`, or of a lost one that it may replace.
+async fn earliest_birth(topic: &Topic, dir: &Dir) -> Result<Timestamp> {
+    if topic.timeline.as_deref() != Some(LOST_TIMELINE) {
+        return Ok(dir.attr.btime);
+    }
+    Ok(dir.volume.getattr(&dir.cred, Ino::ROOT).await?.btime)
 }
 
 /// The history and the next offset of the partition in another volume.
