@@ -136,6 +136,16 @@ def pages(search, *args, **options):
             return found
 
 
+def governed_inputs():
+    """The name of a new strict policy, and inputs under it."""
+    from mlflow.entities import Dataset, DatasetInput
+
+    weft("mkdir", data := f"/{unique()}")
+    weft("policy", "create", policy := unique(), "--read", "u:admin", "--write", "u:admin", "--strict")
+    weft("policy", "attach", policy, data, "--orphans", "skip")
+    return policy, [DatasetInput(Dataset("rows", "d1", "s3", json.dumps({"uri": f"s3:/{data}/*.csv"})))]
+
+
 def needs_mlflow_3():
     """Skips the rest of a test under MLflow 2."""
     pytest.importorskip("mlflow", minversion="3")
@@ -161,6 +171,15 @@ def gateway():
 @pytest.fixture(scope="session")
 def ours(gateway, key):
     return gateway.mlflow(key)
+
+
+@pytest.fixture(scope="module")
+def ada(gateway, tmp_path_factory):
+    """A user with our uid, so that only policies tell us apart."""
+    name = unique()
+    credential = tmp_path_factory.mktemp("ada") / "credential"
+    weft("user", "add", name, "--uids", os.getuid(), "--gids", os.getgid(), "--out", credential)
+    return gateway.mlflow(new_key("--user", name))
 
 
 @pytest.fixture(scope="session")

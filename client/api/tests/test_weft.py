@@ -16,22 +16,13 @@ from urllib.parse import urlsplit
 
 import pytest
 import requests
-from conftest import Gateway, new_key, read, refused, unique, wait_until, weft
+from conftest import Gateway, governed_inputs, new_key, read, refused, unique, wait_until, weft
 from mlflow.entities import Dataset, DatasetInput
 from mlflow.exceptions import MlflowException
 
 INVALID = "INVALID_PARAMETER_VALUE"
 DENIED = "PERMISSION_DENIED"
 RETRYING_CLIENT = {"User-Agent": "mlflow-python-client/2.22.1"}
-
-
-@pytest.fixture(scope="module")
-def ada(gateway, tmp_path_factory):
-    """A user with our uid, so that only policies tell us apart."""
-    name = unique()
-    credential = tmp_path_factory.mktemp("ada") / "credential"
-    weft("user", "add", name, "--uids", os.getuid(), "--gids", os.getgid(), "--out", credential)
-    return gateway.mlflow(new_key("--user", name))
 
 
 def show(reference):
@@ -240,14 +231,6 @@ def test_a_policy_that_is_not_strict_ends_at_the_logged_models(ada, ours, client
     assert "--strict" in ada.use().get_run(run).data.tags["weft.warning"]
 
 
-def governed_inputs():
-    """The name of a new strict policy, and inputs under it."""
-    weft("mkdir", data := f"/{unique()}")
-    weft("policy", "create", policy := unique(), "--read", "u:admin", "--write", "u:admin", "--strict")
-    weft("policy", "attach", policy, data, "--orphans", "skip")
-    return policy, [DatasetInput(Dataset("rows", "d1", "s3", json.dumps({"uri": f"s3:/{data}/*.csv"})))]
-
-
 def test_a_run_inherits_from_an_input_that_may_be_a_mount_point(ada, ours, client, run):
     governed_inputs()
     ada.use().get_run(run)
@@ -396,6 +379,19 @@ def test_a_nested_run_of_a_removed_parent_is_an_orphan(client, experiment, run):
     weft("rm", "-r", f"/experiments/{experiment}/runs/{run}")
     policy = governed_inputs()[0]
     assert child in weft("policy", "set", policy, "--strict", "--orphans", "restrict", "--dry-run")
+
+
+def test_a_version_of_a_removed_run_is_an_orphan(client, experiment, name, run, source):
+    runs = f"/experiments/{experiment}/runs"
+    client.create_model_version(name, source)
+    for path in runs, f"{runs}/{run}/artifacts/model":
+        weft("model", "publish", f"weft:{path}", f"/models/{name}")
+    search = "policy", "set", governed_inputs()[0], "--strict", "--orphans", "restrict", "--dry-run"
+    assert name not in weft(*search)
+
+    weft("rm", "-r", f"{runs}/{run}")
+    orphans = weft(*search)
+    assert all(f"{name}@{version}" in orphans for version in (1, 2, 3)), orphans
 
 
 def test_a_refused_nested_run_is_not_created(ada, ours, client, experiment, run):

@@ -16,7 +16,7 @@ use weft_core::governance::releases::{CONSUMER_PREFIX, MAX_CONSUMERS_BYTES};
 use super::inputs::Origins;
 use super::{now_s, strict};
 use crate::error::{At, Error, Result, optional, visible};
-use crate::path::{canonicalize, components, join};
+use crate::path::{canonicalize, components, join, split};
 use crate::tracking::{ModelId, RunId};
 
 #[derive(Serialize, Deserialize)]
@@ -139,8 +139,8 @@ pub(crate) async fn enclosing_product(fs: &Fs, path: &str) -> Result<Option<(Str
     let parts: Vec<&str> = components(&path).collect();
     let mut dir = String::new();
     for part in parts {
-        let has_id = dir.ends_with("/runs") && part.parse::<RunId>().is_ok() || part.parse::<ModelId>().is_ok();
         dir = join(&dir, part);
+        let has_id = is_run_or_model(&dir);
         if has_id || part.parse::<u64>().is_ok() {
             let top = fs.locate(&dir).await?;
             if top.found.kind == Kind::Directory && (has_id || top.found.flags().has(Flags::SEALED)) {
@@ -149,4 +149,10 @@ pub(crate) async fn enclosing_product(fs: &Fs, path: &str) -> Result<Option<(Str
         }
     }
     Ok(None)
+}
+
+/// Judges a directory by its path alone.
+pub(super) fn is_run_or_model(path: &str) -> bool {
+    let (parent, name) = split(path);
+    parent.ends_with("/runs") && name.parse::<RunId>().is_ok() || name.parse::<ModelId>().is_ok()
 }

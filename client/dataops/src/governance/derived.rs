@@ -296,7 +296,7 @@ impl Graph<'_> {
         found
     }
 
-    /// Those that alone have recorded a part of its lineage. A version repeats the inputs of its run.
+    /// Those that alone have recorded a part of its lineage. Those of a version are among its origins.
     fn removed_runs_and_models(&self, node: &Node) -> Vec<Source> {
         let Document { model_inputs, run_id, parent_run, .. } = &node.document;
         let named = model_inputs.iter().chain([run_id, parent_run]).filter(|id| !id.is_empty());

@@ -6,14 +6,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use weft_client::fs::Fs;
+use weft_client::locate::DirLookup;
 use weft_client::{Attr, Flags, Ino, Kind, Volume};
 use weft_core::governance::hints::Birth;
 
+use super::consumers::is_run_or_model;
 use crate::error::{At, Result, visible};
+use crate::locate::Route;
 
 const CONCURRENCY: usize = 16;
 /// For one origin.
 const MAX_DIRECTORIES: usize = 128;
+const MAX_PRODUCTS: usize = 1024;
 
 /// The key `resolved` of a manifest or a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +42,9 @@ pub(crate) struct ResolvedOrigin {
     pub(super) trees: BTreeSet<String>,
     /// Those that are versions.
     pub(super) versions: BTreeSet<String>,
+    /// The runs, logged models and versions that were read, also below `trees`. Their lineage goes with them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) products: BTreeSet<String>,
     /// Some directories are missing: a search was cut off, or the user has read them through another's mount.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) partial: bool,
@@ -64,18 +71,32 @@ impl OriginInodes {
 
         let volume = self.volume.info().name.clone();
         let mut origin = ResolvedOrigin { path: self.path.clone(), volume, partial, ..ResolvedOrigin::default() };
-        for (ino, parent) in &parents {
+        for ino in parents.keys() {
             let birth = Birth::from(&dirs[ino]).to_string();
             if self.trees.contains(ino) || cut.contains(ino) {
                 origin.trees.insert(birth.clone());
             }
-            let is_in_ledger = dirs.get(parent).is_some_and(|parent| parent.flags().has(Flags::LEDGER));
-            if is_in_ledger && dirs[ino].flags().has(Flags::SEALED) {
+            if is_version(&dirs, &dirs[ino]) {
                 origin.versions.insert(birth.clone());
             }
             origin.directories.insert(birth);
         }
+
+        let products = self.products(fs, &dirs).await?;
+        origin.partial |= products.len() > MAX_PRODUCTS;
+        origin.products = products.iter().take(MAX_PRODUCTS).map(Birth::to_string).collect();
         Ok(origin)
+    }
+
+    async fn products(&self, fs: &Fs, dirs: &BTreeMap<Ino, Attr>) -> Result<Vec<Birth>> {
+        let inos: Vec<Ino> = dirs.keys().copied().collect();
+        let lookups = self.volume.find_directories(fs.cred(), &inos).await.at(&self.input)?.unwrap_or_default();
+        let has_id = |at: usize| match lookups.get(at) {
+            Some(DirLookup::Present { path, .. }) => is_run_or_model(&Route::of(path).text()),
+            _ => false,
+        };
+        let products = dirs.values().enumerate().filter(|(at, dir)| has_id(*at) || is_version(dirs, dir));
+        Ok(products.map(|(_, dir)| Birth::from(dir)).collect())
     }
 
     /// The directories among the inodes, and those above any of them. Also returns whether one was denied.
@@ -107,6 +128,10 @@ impl OriginInodes {
         }
         Ok((dirs, is_partial))
     }
+}
+
+fn is_version(dirs: &BTreeMap<Ino, Attr>, dir: &Attr) -> bool {
+    dir.flags().has(Flags::SEALED) && dirs.get(&dir.parent).is_some_and(|parent| parent.flags().has(Flags::LEDGER))
 }
 
 /// Removes the deepest levels of a tree until it has at most `limit` directories. Returns those that lost children.

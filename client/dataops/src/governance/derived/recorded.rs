@@ -103,6 +103,10 @@ impl Graph<'_> {
             }
         }
 
+        for product in origin.products.iter().filter_map(|text| Birth::parse(text)) {
+            is_missing |= self.get(Key::Birth(product)).is_empty() && !self.places.contains_key(&product);
+        }
+
         if is_governed {
             found.push(Source::Governed(name));
         } else if is_missing {
