@@ -11,7 +11,7 @@ from pathlib import Path
 from subprocess import PIPE
 
 import mlflow
-from conftest import read, unique
+from conftest import governed_inputs, read, refused, unique
 from mlflow.entities import Dataset, DatasetInput, InputTag, LoggedModelOutput, Metric
 from mlflow.store.artifact.artifact_repository_registry import get_artifact_repository
 
@@ -223,6 +223,41 @@ def test_a_failing_file_does_not_undo_changes_to_the_others(stock, ours, tmp_pat
     assert fails()
     assert files(uri) == {"note": "new", "clash": "new"}
     old.delete_run(run)
+
+
+def test_results_of_deleted_runs_inherit_their_policies(stock, ours, ada):
+    def nested(experiment, parent):
+        run = old.create_run(experiment, tags={"mlflow.parentRunId": parent}).info.run_id
+        old.log_text(run, "rows", "model/rows")
+        return run
+
+    def imported():
+        return subprocess.run([*COMMAND, stock.uri], env=os.environ | ours.env, stdout=PIPE, text=True).stdout
+
+    _, inputs = governed_inputs()
+    old = stock.use()
+    kept, deleted = (old.create_experiment(unique()) for _ in range(2))
+    top = old.create_run(deleted).info.run_id
+    old.log_inputs(top, inputs)
+    middle, trainer, packer = (nested(kept, top) for _ in range(3))
+    child = nested(kept, middle)
+    model = old.create_logged_model(kept, "model", trainer).model_id
+    old.create_registered_model(name := unique())
+    old.create_model_version(name, f"runs:/{packer}/model", packer)
+    for run in middle, trainer, packer:
+        old.delete_run(run)
+    old.delete_experiment(deleted)
+
+    assert child in imported()
+    assert imported() == ""
+    new = ours.use()
+    assert len(new.search_runs([new.get_run(child).info.experiment_id])) == 1
+    for get, *names in (new.get_run, child), (new.get_logged_model, model), (new.get_model_version, name, "1"):
+        ours.use()
+        get(*names)
+        ada.use()
+        with refused("PERMISSION_DENIED"):
+            get(*names)
 
 
 def test_the_old_server_does_not_get_the_key(ours):

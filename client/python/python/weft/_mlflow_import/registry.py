@@ -197,7 +197,8 @@ class Registry:
 
         old = self.client.get_model_version(name, str(number))
         run = self.run_of(old)
-        self.tracking.check_inputs(run)
+        if run:
+            self.tracking.check_inputs(run)
         source = self.source_of(f"{name}/{number}", uri, files, run)
         self.reserve(name, range(last + 1, number), copies)
 
@@ -210,8 +211,8 @@ class Registry:
         """The old id of the run that made a version's files, if that is listed."""
         listing = self.tracking.listing
         for part in [*version.source.split("/"), version.run_id]:
-            run: str = self.client.get_logged_model(part).source_run_id if part in listing.models else part
-            if run in listing.runs or run in listing.deleted_runs:
+            run: str = part if listing.has_run(part) else listing.parents.get(part, "")
+            if listing.has_run(run):
                 return run
         return None
 
@@ -237,7 +238,8 @@ class Registry:
 
         info = self.own_run(label, digest([label, hashes]))
         if run:
-            self.tracking.log_inputs(run, info["run_id"])
+            for each in run, *self.tracking.listing.ancestors(run):
+                self.tracking.log_inputs(each, info["run_id"])
         self.tracking.copy_files(files, f"{info['artifact_uri']}/model", {})
         return f"runs:/{info['run_id']}/model"
 

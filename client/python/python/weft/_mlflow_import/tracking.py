@@ -31,26 +31,54 @@ class Listing:
         self.experiments: dict[str, Any] = {}
         self.runs: dict[str, str] = {}
         self.models: dict[str, str] = {}
-        self.deleted_runs: list[str] = []
-        self.deleted_experiments: list[Any] = []
+        self.deleted_runs: dict[str, str] = {}
+        self.deleted_experiments: dict[str, Any] = {}
+        # The run that a nested run or a logged model belongs to.
+        self.parents: dict[str, str] = {}
 
         found = pages(old.client.search_experiments, ViewType.ALL)
         for each in sorted(found, key=lambda each: each.creation_time or 0):
             if each.lifecycle_stage == "active":
                 self.experiments[each.experiment_id] = each
             else:
-                self.deleted_experiments.append(each)
-        report.each("listing", "experiment", self.experiments, self.add)
+                self.deleted_experiments[each.experiment_id] = each
+        report.each("listing", "experiment", self.experiments | self.deleted_experiments, self.add)
 
     def add(self, experiment: str) -> None:
-        found = pages(self.old.client.search_runs, [experiment], run_view_type=ViewType.ALL)
-        for info in reversed([run.info for run in found]):
-            if info.lifecycle_stage == "active":
-                self.runs[info.run_id] = experiment
-            else:
-                self.deleted_runs.append(info.run_id)
+        is_active = experiment in self.experiments
+        runs = []
+        for run in pages(self.old.client.search_runs, [experiment], run_view_type=ViewType.ALL):
+            runs.append(run.info)
+            if parent := run.data.tags.get(records.PARENT_TAG):
+                self.parents[run.info.run_id] = parent
+        for info in reversed(runs):
+            listed = self.runs if is_active and info.lifecycle_stage == "active" else self.deleted_runs
+            listed[info.run_id] = experiment
+
         for model in reversed(self.old.logged_models(experiment)):
-            self.models[model.model_id] = experiment
+            if is_active:
+                self.models[model.model_id] = experiment
+            if model.source_run_id:
+                self.parents[model.model_id] = model.source_run_id
+
+    def has_run(self, old_id: str) -> bool:
+        return old_id in self.runs or old_id in self.deleted_runs
+
+    def ancestors(self, old_id: str) -> list[str]:
+        """The listed runs whose inputs also count for a run or logged model, from the innermost."""
+        chain = [old_id]
+        while (parent := self.parents.get(chain[-1])) and self.has_run(parent) and parent not in chain:
+            chain.append(parent)
+        return chain[1:]
+
+    def needed_runs(self) -> dict[str, str]:
+        """The active runs and the deleted ones that pass on policies, with their copies' experiments, parents first."""
+        needed = dict(self.runs)
+        for old_id, experiment in (self.runs | self.models).items():
+            for parent in self.ancestors(old_id):
+                own = self.deleted_runs.get(parent, "")
+                needed.setdefault(parent, own if own in self.experiments else experiment)
+        return dict(sorted(needed.items(), key=lambda item: len(self.ancestors(item[0]))))
 
 
 class Tracking:
@@ -59,15 +87,18 @@ class Tracking:
         self.new = new
         self.report = report
         self.listing = Listing(old, report)
+        self.needed_runs = self.listing.needed_runs()
         self.experiments = report.experiments
         # By the old id of a run or logged model: the id that Weft shows.
         self.ids: dict[str, str] = {}
-        # The old ids of the active copies that earlier imports of this server have made.
+        # The old ids of the active copies that imports of this server have made.
         self.earlier: set[str] = set()
         # By the old URI of a run's or logged model's files: Weft's URI to register, and that to read.
         self.locations: dict[str, tuple[str, str]] = {}
         # The old ids of the runs whose inputs Weft has not accepted yet.
         self.waiting: set[str] = set()
+        # The old ids of the copies that name a parent.
+        self.nested: set[str] = set()
 
         self.known_experiments = {}
         for each in new.search("POST", "experiments/search", "experiments", view_type="ALL"):
@@ -82,21 +113,30 @@ class Tracking:
 
     def copy(self) -> None:
         listing = self.listing
-        for each in listing.deleted_experiments:
+        for old_id, each in listing.deleted_experiments.items():
             self.report.add("skipped", f"experiment {each.name}", "it is deleted")
+            if old_id in self.known_experiments:
+                with self.report.attempt(f"experiment {each.name}"):
+                    self.remember_copies(self.known_experiments[old_id]["experiment_id"])
+        # The copies in those experiments are for the user to delete.
+        self.earlier.clear()
         self.report.each("copying", "experiment", listing.experiments, self.copy_experiment)
 
         # Runs and logged models refer to each other, also across experiments, so all get their ids first. All
         # inputs come before any files, which inherit their policies.
-        self.report.each("creating", "run", listing.runs, self.create_run)
+        self.report.each("creating", "run", self.needed_runs, self.create_run)
         self.report.each("creating", "logged model", listing.models, self.create_model)
-        runs = [each for each in listing.runs if each in self.ids]
-        self.waiting = set(listing.runs)
+        runs = [each for each in self.needed_runs if each in self.ids]
+        self.waiting = set(self.needed_runs)
         self.report.each("copying the inputs of", "run", runs, self.copy_inputs)
-        self.report.each("copying", "run", [each for each in runs if each not in self.waiting], self.fill_run)
+        runs = [each for each in runs if each in listing.runs and each not in self.waiting]
+        self.report.each("copying", "run", runs, self.fill_run)
         models = [each for each in listing.models if each in self.ids]
         self.report.each("copying", "logged model", models, self.fill_model)
-        self.report.each("skipping", "deleted run", listing.deleted_runs, self.skip_run)
+
+        deleted = listing.deleted_runs.items()
+        runs = [run for run, experiment in deleted if experiment in listing.experiments or run in self.earlier]
+        self.report.each("skipping", "deleted run", runs, self.skip_run)
 
     def experiment_named(self, name: str, created: int | None = None, old_id: str | None = None) -> Any:
         find = partial(self.new.find, "experiments/get-by-name", "experiment", experiment_name=name)
@@ -108,10 +148,7 @@ class Tracking:
         old = self.listing.experiments[old_id]
         copy = self.known_experiments.get(old_id) or self.experiment_named(old.name, old.creation_time, old_id)
         new_id = copy["experiment_id"]
-        for run in self.new.search("POST", "runs/search", "runs", experiment_ids=[new_id], run_view_type="ALL"):
-            self.remember(run["info"]["run_id"], values(run["data"]), run["info"]["lifecycle_stage"] == "active")
-        for model in self.new.search("POST", "logged-models/search", "models", experiment_ids=[new_id]):
-            self.remember(model["info"]["model_id"], values(model["info"]), True)
+        self.remember_copies(new_id)
         self.experiments[old_id] = new_id
 
         # The default experiment often belongs to another user, and needs no change.
@@ -140,11 +177,19 @@ class Tracking:
                 else:
                     self.report.add("skipped", what, remedy)
 
+    def remember_copies(self, experiment: str) -> None:
+        for run in self.new.search("POST", "runs/search", "runs", experiment_ids=[experiment], run_view_type="ALL"):
+            self.remember(run["info"]["run_id"], values(run["data"]), run["info"]["lifecycle_stage"] == "active")
+        for model in self.new.search("POST", "logged-models/search", "models", experiment_ids=[experiment]):
+            self.remember(model["info"]["model_id"], values(model["info"]), True)
+
     def remember(self, new_id: str, tags: dict[str, str], is_active: bool) -> None:
         old_id = tags.get(ID_TAG)
         # Any user can set the tag, so the object that has the id itself counts first.
         if old_id and self.ids.get(old_id) != old_id:
             self.ids[old_id] = new_id
+            if records.PARENT_TAG in tags:
+                self.nested.add(old_id)
             if is_active and tags.get(SERVER_TAG) == self.old.label:
                 self.earlier.add(old_id)
 
@@ -167,29 +212,32 @@ class Tracking:
             info = run.info
             # Only this call takes tags of any name and length. The parent may not have its id yet.
             tags = records.tags(as_json(run.data))
-            if tags.get(records.PARENT_TAG) in self.listing.deleted_runs:
-                self.report.add("skipped", f"any inherited policies of run {old_id}", "its parent is deleted")
+            self.report_lost_parent("run", old_id)
             for key in records.PARENT_TAG, "mlflow.runName":
                 tags.pop(key, None)
 
             fields = {"run_name": info.run_name, "user_id": info.user_id, "start_time": info.start_time or 0}
-            created = self.create("runs/create", old_id, self.listing.runs[old_id], tags, **fields)
+            created = self.create("runs/create", old_id, self.needed_runs[old_id], tags, **fields)
             self.ids[old_id] = created["run"]["info"]["run_id"]
+            self.earlier.add(old_id)
         self.keep_id(old_id)
 
     def create_model(self, old_id: str) -> None:
         if old_id not in self.ids:
             model = self.old.client.get_logged_model(old_id)
-            if model.source_run_id in self.listing.runs and model.source_run_id not in self.ids:
+            if model.source_run_id in self.needed_runs and model.source_run_id not in self.ids:
                 raise ValueError("its run was not copied")
-            if model.source_run_id in self.listing.deleted_runs:
-                self.report.add("skipped", f"any inherited policies of logged model {old_id}", "its run is deleted")
+            self.report_lost_parent("logged model", old_id)
 
             fields = {"name": model.name, "model_type": model.model_type, "import_time": model.creation_timestamp}
             run = self.new_id(model.source_run_id)
             created = self.create("logged-models", old_id, self.listing.models[old_id], {}, source_run_id=run, **fields)
             self.ids[old_id] = created["model"]["info"]["model_id"]
         self.keep_id(old_id)
+
+    def report_lost_parent(self, kind: str, old_id: str) -> None:
+        if (parent := self.listing.parents.get(old_id)) and not self.listing.has_run(parent):
+            self.report.add("skipped", f"any inherited policies of {kind} {old_id}", f"run {parent} is not listed")
 
     def skip_run(self, old_id: str) -> None:
         self.report.add("skipped", f"run {old_id}", "it is deleted")
@@ -209,7 +257,7 @@ class Tracking:
 
     def old_model(self, old_id: str) -> tuple[Record, str]:
         model = self.old.client.get_logged_model(old_id)
-        self.check_inputs(model.source_run_id)
+        self.check_inputs(old_id)
         return records.logged_model(as_json(model), self.new_id), model.artifact_location
 
     def log(self, run: str, field: str, items: list[Any]) -> None:
@@ -263,6 +311,8 @@ class Tracking:
 
     def copy_inputs(self, old_id: str) -> None:
         self.log_inputs(old_id, self.ids[old_id])
+        if old_id not in self.nested and (parent := self.listing.parents.get(old_id)):
+            self.log(self.ids[old_id], "tags", pairs({records.PARENT_TAG: self.new_id(parent)}))
         self.waiting.remove(old_id)
 
     def log_inputs(self, old_id: str, target: str) -> None:
@@ -274,11 +324,14 @@ class Tracking:
         if any(each not in copy[field] for field in ("datasets", "inputs") for each in run[field]):
             if copy["lifecycle_stage"] != "active":
                 self.new.call("POST", "runs/restore", run_id=target)
+                if old_id in self.needed_runs and target == self.ids[old_id]:
+                    self.earlier.add(old_id)
             self.new.call("POST", "runs/log-inputs", run_id=target, datasets=run["datasets"], models=run["inputs"])
 
-    def check_inputs(self, old_run: str | None) -> None:
-        if old_run in self.waiting:
-            raise ValueError(f"the inputs of run {old_run} were not copied, so its policies are unknown")
+    def check_inputs(self, old_id: str) -> None:
+        for run in old_id, *self.listing.ancestors(old_id):
+            if run in self.waiting:
+                raise ValueError(f"the inputs of run {run} were not copied, so its policies are unknown")
 
     def fill_run(self, old_id: str) -> None:
         run, uri = self.old_run(old_id)
