@@ -176,7 +176,8 @@ def test_work_in_weft_survives_another_import(stock, ours, tmp_path):
     run = old.create_run(experiment).info.run_id
     old.log_text(run, "old", "note")
     (tmp_path / "weights").write_text("logged")
-    old.log_model_artifacts(old.create_logged_model(experiment, "model", run).model_id, tmp_path)
+    model = old.create_logged_model(experiment, "model", run).model_id
+    old.log_model_artifacts(model, tmp_path)
     old.create_registered_model(name)
     for alias in "champion", "2024-q1":
         old.set_registered_model_alias(name, alias, old.create_model_version(name, f"runs:/{run}/model", run).version)
@@ -186,11 +187,14 @@ def test_work_in_weft_survives_another_import(stock, ours, tmp_path):
     new = ours.use()
     found = new.search_runs([new.get_run(run).info.experiment_id], f"attributes.run_id LIKE '{run[:8]}%'")
     assert [each.info.run_id for each in found] == [run]
+    assert len(new.search_model_versions(f"name = '{name}' AND source_path LIKE '%:/{model[:10]}%'")) == 2
     new.set_registered_model_alias(name, "champion", "2")
     # `log_text` remembers the old location of this run's files.
     uri = new.get_run(run).info.artifact_uri
     (tmp_path / "note").write_text("new")
     get_artifact_repository(uri).log_artifact(tmp_path / "note")
+    # An import that was killed before it replaced a file leaves this.
+    new.set_tag(run, "import.files", "copying")
 
     assert imported() == [f"alias {name}@2024-q1"]
     assert new.get_registered_model(name).aliases == {"champion": "2"}
@@ -223,6 +227,21 @@ def test_a_failing_file_does_not_undo_changes_to_the_others(stock, ours, tmp_pat
     assert fails()
     assert files(uri) == {"note": "new", "clash": "new"}
     old.delete_run(run)
+
+
+def test_a_name_that_would_be_decoded_to_another_path_fails(ours, tmp_path):
+    store = f"sqlite:///{tmp_path}/old.db"
+    old = mlflow.MlflowClient(store)
+    run = old.create_run(old.create_experiment(unique(), str(tmp_path / "artifacts"))).info
+    for name in "a b", "a%20b", "k=a%2Fb", "k=c%20d":
+        (directory := tmp_path / "artifacts" / run.run_id / "artifacts").mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(name)
+
+    done = subprocess.run([*COMMAND, store, "--json", "--allow-new-ids"], env=os.environ | ours.env, stdout=PIPE)
+
+    assert done.returncode == 1
+    assert "a%20b" in (reasons := str(json.loads(done.stdout)["failed"])) and "k=a%2Fb" in reasons
+    assert files(ours.use().get_run(run.run_id).info.artifact_uri) == {"a b": "a b", "k=c d": "k=c%20d"}
 
 
 def test_results_of_deleted_runs_inherit_their_policies(stock, ours, ada):

@@ -140,18 +140,27 @@ impl Filter {
                 // The gateway has already translated a pattern that is a whole id.
                 test.accepts(shown) || text.chars().eq(pattern.iter().copied())
             }
+            (Value::Text(uri), Test::Like { .. }) if key.is_source() => {
+                let former = uri.split('/').nth(1).and_then(|id| Some((id, self.former_ids.get(id)?)));
+                test.accepts(&uri) || former.is_some_and(|(id, former)| test.accepts(&uri.replacen(id, former, 1)))
+            }
             (Value::Text(text), test) => test.accepts(&text),
             (Value::Any(texts), test) => texts.iter().any(|text| test.accepts(text)),
         })
     }
 
     pub(super) fn has_id_pattern(&self) -> bool {
-        self.id_patterns().next().is_some()
+        self.id_patterns().next().is_some() || self.has_source_pattern()
     }
 
-    /// Whether a pattern matches the run or logged model with these digits.
+    /// Whether a pattern can match the run or logged model with these digits.
     pub(super) fn has_pattern_for(&self, digits: &str) -> bool {
-        self.id_patterns().any(|test| test.accepts(digits) || test.accepts(&format!("m-{digits}")))
+        self.has_source_pattern()
+            || self.id_patterns().any(|test| test.accepts(digits) || test.accepts(&format!("m-{digits}")))
+    }
+
+    fn has_source_pattern(&self) -> bool {
+        self.clauses.iter().any(|(key, test)| key.is_source() && matches!(test, Test::Like { .. }))
     }
 
     fn id_patterns(&self) -> impl Iterator<Item = &Test> {
@@ -304,6 +313,10 @@ impl Key {
             }
         };
         Ok(Key { entity, name: name.into(), dataset: None })
+    }
+
+    fn is_source(&self) -> bool {
+        self.entity == Entity::Attribute && self.name == "source_path"
     }
 
     fn is_id(&self) -> bool {

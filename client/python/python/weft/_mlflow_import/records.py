@@ -2,7 +2,8 @@
 
 import hashlib
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 from urllib.parse import unquote
 
@@ -51,9 +52,25 @@ def unique(items: Iterable[Any]) -> list[Any]:
     return [by_text[text] for text in sorted(by_text)]
 
 
+def stored_name(name: str) -> str:
+    """MLflow's clients decode a name until no escape is left. The gateway stores `+` for the `%` of MLflow 2's images."""
+    name = name.replace("%", "+") if "%step%" in name else name
+    while (decoded := unquote(name)) != name:
+        name = decoded
+    return name
+
+
+def unstorable(names: Collection[str]) -> set[str]:
+    """Those that would become a path with a further directory, or the name of another file."""
+    uses = Counter(map(stored_name, names))
+    renamed = {name: stored for name in names if (stored := stored_name(name)) != name}
+    return {name for name, stored in renamed.items() if uses[stored] > 1 or stored.count("/") != name.count("/")}
+
+
 def files(hashes: Mapping[str, str]) -> dict[str, str]:
-    """By the names that clients list. The gateway stores `+` for the `%` in the names of MLflow 2's images."""
-    return {unquote(name.replace("%", "+") if "%step%" in name else name): value for name, value in hashes.items()}
+    """By their names in Weft. An unstorable file keeps its own, so that a comparison finds it missing."""
+    kept = unstorable(hashes)
+    return {name if name in kept else stored_name(name): value for name, value in hashes.items()}
 
 
 def point(metric: Any) -> Record:

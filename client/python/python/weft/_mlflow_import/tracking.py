@@ -15,12 +15,18 @@ from .source import Files, Source, pages
 
 # A request holds 4 MiB.
 BATCHES = {"metrics": 1000, "params": 40, "tags": 40}
-# Stands in for the hashes while files are replaced, so that an interruption does not look like a change in Weft.
+# Files are being replaced. The marks of their former contents follow, which tell an interruption from an edit in Weft.
 COPYING = "copying"
+# They must fit into a tag. After an interruption, any further file counts as edited.
+MAX_MARKS = 500
 # Some files are missing. The hash of the others follows, if it is known.
 PARTIAL = "partial"
 
 SetTags = Callable[[list[Any]], None]
+
+
+def marks_of(files: dict[str, str]) -> list[str]:
+    return [digest(item)[:8] for item in files.items()]
 
 
 class Listing:
@@ -266,8 +272,12 @@ class Tracking:
 
     def copy_files(self, files: Files, uri: str, copied: dict[str, str]) -> None:
         """Copies all that it can, and adds their hashes to `copied`."""
-        failures = []
-        for name in files.sizes:
+        refused = records.unstorable(files.sizes)
+        why = "MLflow's protocol would decode it to another path: rename it on the old server"
+        failures = [f"{name}: {why}" for name in sorted(refused)]
+        for name in (name for name in files.sizes if name not in refused):
+            if "%step%" not in name and (stored := records.stored_name(name)) != name:
+                self.report.add("skipped", f"the name of {uri}/{name}", f"clients decode it, so the file is {stored}")
             try:
                 copied |= records.files({name: files.read(name, partial(self.new.upload, uri, name))})
             except Fatal:
@@ -278,12 +288,14 @@ class Tracking:
         if failures:
             raise OSError("; ".join(failures))
 
-    def replace_files(self, files: Files, target: str, found: dict[str, str], set_tags: SetTags) -> bool:
+    def replace_files(
+        self, files: Files, target: str, found: dict[str, str], outdated: dict[str, str], set_tags: SetTags
+    ) -> bool:
         """Records the result even after a failure, so that the next import notices changes in Weft."""
         copied: dict[str, str] = {}
         state = PARTIAL
         if files.sizes:
-            set_tags(pairs({FILES_TAG: COPYING if found else PARTIAL}))
+            set_tags(pairs({FILES_TAG: " ".join([COPYING, *marks_of(outdated)[:MAX_MARKS]]) if found else PARTIAL}))
         try:
             self.copy_files(files, target, copied)
             state = digest(copied)
@@ -301,11 +313,11 @@ class Tracking:
 
     def fill_files(self, uri: str, target: str, known: str | None, set_tags: SetTags) -> None:
         if known is None:
-            self.replace_files(Files(uri), target, {}, set_tags)
+            self.replace_files(Files(uri), target, {}, {}, set_tags)
         elif known.startswith(PARTIAL):
             found = records.files(self.new.hashes(target))
             if digest(found) in known:
-                self.replace_files(Files(uri), target, found, set_tags)
+                self.replace_files(Files(uri), target, found, found, set_tags)
             else:
                 self.add_files(Files(uri), target, found)
 
@@ -462,11 +474,13 @@ class Tracking:
         if known is None or known.startswith(digest(wanted)):
             return wanted, found
 
-        if known == COPYING or digest(found) in known or found == wanted:
-            copied = self.replace_files(files, target, found, set_tags)
+        outdated = {name: value for name, value in found.items() if wanted.get(name, value) != value}
+        was_interrupted = known.startswith(COPYING) and set(marks_of(outdated)) <= set(known.split())
+        if was_interrupted or digest(found) in known or found == wanted:
+            copied = self.replace_files(files, target, found, outdated, set_tags)
         else:
             copied = self.add_files(files, target, found)
-            if any(found.get(name, value) != value for name, value in wanted.items()):
+            if outdated:
                 why = f"both servers have changes: to take the old server's, delete the tag {FILES_TAG} in Weft"
                 self.report.add("skipped", f"some files of {tags.get(ID_TAG)}", why)
 
