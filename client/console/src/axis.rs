@@ -105,5 +105,6 @@ mod tests {
 
             assert_eq!(labels.join(" "), expected);
         }
+        assert_eq!([0.99996, 0.00104, 0.00098, 1234567.0].map(number), ["0.99996", "0.00104", "9.8e-4", "1234567"]);
     }
 }

@@ -168,11 +168,13 @@ pub(crate) fn tag(tone: &str, text: impl Render) -> Markup {
     html! { span class={ "tag " (tone) } { (text) } }
 }
 
+/// With at least six significant digits, so that close scores differ.
 pub(crate) fn number(value: f64) -> String {
-    if value != 0.0 && !(0.001..1e9).contains(&value.abs()) {
-        format!("{value:.2e}")
-    } else {
-        ((value * 1e4).round() / 1e4).to_string()
+    let rounded: f64 = format!("{value:.5e}").parse().unwrap_or(value);
+    match value.abs() {
+        100.0..1e9 => ((value * 1e4).round() / 1e4).to_string(),
+        0.0 | 0.001..100.0 => rounded.to_string(),
+        _ => format!("{rounded:e}"),
     }
 }
 

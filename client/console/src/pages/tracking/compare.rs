@@ -36,7 +36,7 @@ pub(crate) async fn show(State(app): State<App>, Extension(fs): Extension<Fs>, Q
     let tracking = app.tracking(fs);
     let mut runs = Vec::new();
     for id in ids {
-        runs.push(Arc::new(tracking.run(id.parse()?).await?));
+        runs.push(Arc::new(tracking.run(tracking.stored_id(id.parse()?).await?).await?));
     }
     let experiment = tracking.experiment(runs[0].id.experiment()).await?;
     let curves = curves::render(&tracking, &runs, &params).await?;

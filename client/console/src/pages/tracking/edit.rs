@@ -51,12 +51,13 @@ pub(crate) async fn set_text(
     Path(id): Path<String>,
     Form(text): Form<Text>,
 ) -> Result<Redirect> {
-    let id: RunId = id.parse()?;
+    let tracking = app.tracking(fs);
+    let id: RunId = tracking.stored_id(id.parse()?).await?;
     let mut batch = Batch::default();
     batch.tags.insert(NAME_TAG.into(), text.name);
     batch.tags.insert(NOTE_TAG.into(), text.description.replace("\r\n", "\n"));
 
-    let done = app.tracking(fs).log(id, batch).await;
+    let done = tracking.log(id, batch).await;
     Ok(user.after(done.map(|()| "The run was saved.".into()), &format!("/runs/{id}")))
 }
 
@@ -75,7 +76,7 @@ pub(crate) async fn set_deleted(
 
     let change = async {
         for id in &ids {
-            tracking.set_run_deleted(id.parse()?, is_deleted).await?;
+            tracking.set_run_deleted(tracking.stored_id(id.parse()?).await?, is_deleted).await?;
         }
 
         let runs = if ids.len() == 1 { "The run was".into() } else { format!("{} runs were", ids.len()) };
