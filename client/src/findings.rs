@@ -31,6 +31,7 @@ pub(crate) struct Findings {
     pub(crate) volumes_without_records: Vec<VolumeId>,
     pub(crate) spaces_with_lost_chunks: Vec<SpaceId>,
     pub(crate) uncovered_policies: Vec<String>,
+    pub(crate) exposed_service_users: Vec<String>,
     pub(crate) unfenced_promotions: Vec<VolumeId>,
     /// Each with its number of files.
     pub(crate) large_volumes: Vec<(VolumeId, u64)>,
@@ -155,6 +156,7 @@ impl From<pb::NodeFindings> for Findings {
             volumes_without_records: wire.volumes_without_records.into_iter().map(VolumeId).collect(),
             spaces_with_lost_chunks: wire.spaces_with_lost_chunks.into_iter().map(SpaceId).collect(),
             uncovered_policies: wire.uncovered_policies,
+            exposed_service_users: wire.exposed_service_users,
             unfenced_promotions: wire.unfenced_promotions.into_iter().map(VolumeId).collect(),
             large_volumes: wire.large_volumes.iter().map(|large| (VolumeId(large.volume), large.files)).collect(),
             mirrors: wire.mirrors.into_iter().map(mirror).collect(),

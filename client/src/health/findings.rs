@@ -26,6 +26,7 @@ pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
         problems.extend(damaged.map(|volume| Problem::ChunksLost { volume: volume.name.clone() }));
 
         problems.extend(findings.uncovered_policies.iter().cloned().map(|policy| Problem::DerivedDataOpen { policy }));
+        problems.extend(findings.exposed_service_users.iter().cloned().map(|user| Problem::SecretWithLeaver { user }));
 
         let promoted = findings.unfenced_promotions.iter().filter_map(|id| name(*id));
         problems.extend(promoted.map(|volume| Problem::PromotionWaiting { volume }));

@@ -156,6 +156,8 @@ pub enum Problem {
     VolumeLarge { volume: String, files: u64 },
     /// The node's disk hangs, stays slow or has many read errors. If it is evicted, it receives no new chunks.
     DiskDegraded { node: NodeId, addr: String, cause: String, is_evicted: bool },
+    /// A secret of this service user went to a person who is revoked, or has left its group.
+    SecretWithLeaver { user: String },
 }
 
 impl Problem {
@@ -232,6 +234,7 @@ impl Problem {
             VolumeWithoutRecords { .. } => "delete the volume, and restore it from a mirror",
             VolumeLarge { .. } => "put further data into a new volume: `weft volume create NAME --own-group --at PATH`",
             DerivedDataOpen { .. } => "if this lasts, as a governor of this site, run `weft policy set NAME --strict`",
+            SecretWithLeaver { .. } => "revoke the service user and add it again, which keeps its name and its files",
             PromotionWaiting { .. } => {
                 "wait; if it lasts, end the client whose lease `weft session list` shows as recalled"
             }
@@ -307,6 +310,7 @@ impl Problem {
             VolumeWithoutRecords { .. } => ("volume_without_records", Critical),
             VolumeLarge { .. } => ("volume_large", Warning),
             DerivedDataOpen { .. } => ("derived_data_open", Warning),
+            SecretWithLeaver { .. } => ("secret_with_leaver", Warning),
             PromotionWaiting { .. } => ("promotion_waiting", Degraded),
             VotersShareHost { .. } => ("voters_share_host", Degraded),
             ReplicasShareHost { .. } => ("replicas_share_host", Degraded),
@@ -424,6 +428,7 @@ impl fmt::Display for Problem {
                 write!(f, "volume {volume} has {files} files, and may outgrow its metadata group")
             }
             DerivedDataOpen { policy } => write!(f, "earlier results may lack the strict policy {policy}"),
+            SecretWithLeaver { user } => write!(f, "a former member has a secret of the service user {user}"),
             PromotionWaiting { volume } => write!(f, "volume {volume} is still being rolled back or promoted"),
             VotersShareHost { group } => write!(f, "group {group} loses its quorum if one host fails"),
             ReplicasShareHost { pgs } => write!(f, "{pgs} placement groups have all their replicas on one host"),

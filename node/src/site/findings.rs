@@ -5,7 +5,7 @@ use prometheus_client::encoding::text;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use weft_core::access::principal::Principal;
-use weft_core::governance::doubts;
+use weft_core::governance::{doubts, service_users};
 use weft_core::ids::{GroupId, VolumeId};
 use weft_core::image::import::{self, Import, Supplier};
 use weft_core::machine;
@@ -48,10 +48,9 @@ pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &C
         {
             findings.unfenced_promotions = waiting.iter().map(|promotion| promotion.promoted.0).collect();
         }
-        if group.id() == GroupId::SYSTEM
-            && let Ok(policies) = group.read_local(doubts::reported_policies)
-        {
-            findings.uncovered_policies = policies;
+        if group.id() == GroupId::SYSTEM {
+            findings.uncovered_policies = group.read_local(doubts::reported_policies).unwrap_or_default();
+            findings.exposed_service_users = group.read_local(service_users::with_former_holders).unwrap_or_default();
         }
         findings.spaces_with_lost_chunks.extend(group.losses().spaces().iter().map(|space| space.0));
         findings.relocations.extend(group.relocations().report(map, group.id()));
@@ -100,6 +99,7 @@ pub(crate) fn confine(findings: &mut pb::NodeFindings, user: &Principal, map: &C
     findings.fence_trouble.clear();
     if user.tenant.0 != 0 {
         findings.uncovered_policies.clear();
+        findings.exposed_service_users.clear();
     }
 
     let own = map.volumes.iter().filter(|volume| user.sees(volume.tenant));

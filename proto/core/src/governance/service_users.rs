@@ -52,6 +52,25 @@ pub(super) fn held_by(view: &dyn View, holder: &Principal) -> Result<Vec<String>
     Ok(names)
 }
 
+/// The service users of which a secret went to a user who is revoked, or no longer manages them.
+///
+/// # Errors
+/// As [`list`].
+pub fn with_former_holders(view: &dyn View) -> Result<Vec<String>, ViewError> {
+    let mut users = trust::users(view)?;
+    users.retain(|user| !user.revoked);
+
+    let mut names = Vec::new();
+    for service in users.iter().map(|user| &user.principal).filter(|user| user.is_service()) {
+        let is_manager =
+            |name: &String| users.iter().any(|user| user.principal.name == *name && manages(&user.principal, service));
+        if !holders(view, service.id)?.iter().all(is_manager) {
+            names.push(service.name.clone());
+        }
+    }
+    Ok(names)
+}
+
 /// A service user that has no ids yet.
 pub(super) fn describe(name: &str, group: &str, tenant: TenantId) -> Principal {
     Principal {
