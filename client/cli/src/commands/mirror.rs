@@ -4,12 +4,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 use serde_json::json;
+use weft_client::fs::Fs;
 use weft_client::mirrors::{DestinationState, MirrorPolicy, State, Transfer};
 use weft_client::site::peers::PeerSite;
 use weft_client::{
     Client, Cred, Error, MirrorError, MirrorOp, MirrorOptions, MirrorState, MirrorWait, Name, Refusal, RemoteVolume,
     Reversed, Timestamp, Volume, site,
 };
+use weft_dataops::governance::strict;
 
 use crate::args::{ConnectArgs, MirrorCommand, PolicyArgs};
 use crate::connect::{close, connect};
@@ -651,7 +653,17 @@ async fn wait_until_caught_up(client: &Client, name: &str, asked: MirrorWait) ->
         }
         report_stall(name, mirror, &mut last_reported, &progress);
     };
-    explain(volume.wait_until_caught_up(&system::cred(), asked, show).await, client, "wait for", name)
+    explain(volume.wait_until_caught_up(&system::cred(), asked, show).await, client, "wait for", name)?;
+    cover_arrived(client).await
+}
+
+/// A strict policy that has arrived is in force only once this site's earlier results have inherited it.
+pub(super) async fn cover_arrived(client: &Client) -> Result<(), Failure> {
+    let fs = Fs::new(client.clone(), system::cred());
+    for warning in strict::cover_arrived(&fs).await.doing("restrict this site's earlier results")? {
+        output::warning(&Failure::new(warning.escape_debug().to_string()));
+    }
+    Ok(())
 }
 
 /// A volume's mirror state, for the listing. A volume that was just deleted or is inaccessible is skipped with a

@@ -95,6 +95,7 @@ pub(super) async fn subscribe(
     let serial = directory.subscription(peer.site).map_or(0, |stored| stored.serial);
     output::note(format!("waiting for the volumes of site {} to appear in {path}", peer.name));
     let volumes = wait(client, peer, serial).await.doing(&doing)?;
+    super::mirror::cover_arrived(client).await?;
     let said = match volumes.is_empty() {
         true => format!("subscribed to site {}, which lets this one read no volume yet", peer.name),
         false => format!("subscribed to site {}: {path} has {}", peer.name, volumes.join(", ")),

@@ -39,7 +39,7 @@ pub(super) fn warn<'a>(
         for site in sites {
             coverage.warnings.push(format!(
                 "site {site} may have earlier results of this data. It restricts them after the change has arrived, \
-                 provided that policy {policy} is strict there: check `weft cluster status` at that site"
+                 provided that policy {policy} is strict there: `weft mirror status VOLUME --wait` there waits for that"
             ));
         }
         Ok(coverage)

@@ -149,6 +149,26 @@ pub async fn cover_unattended(fs: &Fs, name: &str, events: u64) -> Result<Covera
     Ok(done)
 }
 
+/// Restricts the results of the data that mirrors have brought under a strict policy, as far as the caller governs it.
+/// Returns warnings. It leaves the status, and the decision on orphans, to the cluster's own search.
+pub fn cover_arrived(fs: &Fs) -> BoxFuture<'_, Result<Vec<String>>> {
+    Box::pin(async move {
+        let mut warnings = Vec::new();
+        if !fs.client().is_authenticated() || fs.client().visible_uncovered_policies().await?.is_empty() {
+            return Ok(warnings);
+        }
+
+        let rules = governance(fs).await?.rules;
+        for (name, _) in fs.client().uncovered_policies().await? {
+            let tenant = rules.policy(&name).map(|policy| policy.tenant).filter(|tenant| tenant.0 != 0);
+            let done = restrict_derived(fs, &name, Orphans::Skip, tenant).await?;
+            warnings.extend(done.problems.iter().map(|problem| format!("policy {name} is not complete: {problem}")));
+            warnings.extend(done.warnings);
+        }
+        Ok(warnings)
+    })
+}
+
 /// Tells the cluster of a search without problems. The doubts come first, so that the status has no gap.
 async fn record_search(fs: &Fs, name: &str, events: Option<u64>, done: &Coverage) -> Result<()> {
     if !done.problems.is_empty() {
