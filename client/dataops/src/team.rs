@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 use futures::future::LocalBoxFuture;
 use serde::Serialize;
 use weft_client::fs::Fs;
-use weft_client::governance::{Change, TenantId};
+use weft_client::governance::{Change, TenantId, governs};
 use weft_client::{Cred, Ino, Refusal, SetAttr, SlotRef, Volume, Whoami, XattrMode, XattrName, site};
+use weft_core::access::group_gids::{self, GOVERNORS};
 
 use crate::error::{At, Error, Result, optional};
 use crate::governance::tenants;
@@ -60,7 +61,13 @@ pub fn init<'a>(
         for (path, (kind, mode)) in paths.iter_mut().zip(VOLUMES) {
             *path = Box::pin(setup.volume(kind, mode)).await?;
             let path = path.as_str();
+            if path[1..] != *kind && Box::pin(setup.state(kind)).await? == State::Ours {
+                warnings.push(format!("/{kind} is this team's too, as after a failover: its data is not in {path}"));
+            }
             Box::pin(setup.admit_members(path)).await?;
+            for gid in &setup.governors {
+                Box::pin(sharing::open_tree(&setup.fs, path, *gid)).await?;
+            }
 
             if !readers.is_empty() {
                 match Box::pin(sharing::share(&setup.fs, path, readers, Access::Read)).await {
@@ -88,6 +95,8 @@ struct Setup {
     tenant: u32,
     /// Of the volumes' names, where they cannot have the usual ones.
     prefix: String,
+    /// The gids of the governors of the cluster and the tenant, who follow paths to attach and explain policies.
+    governors: Vec<u32>,
 }
 
 /// What is at `/NAME` or, if that is free, in an unattached volume of that name.
@@ -124,7 +133,18 @@ impl Setup {
 
         // It checks the group's name and the feature level before any volume exists.
         client.govern(Change::ReserveGid { tenant: TenantId(tenant), group: group.into() }).await?;
-        Ok(Setup { fs: Fs::new(client.clone(), Cred::administrator()), group: group.into(), tenant, prefix })
+
+        let rules = client.governance().await?.rules;
+        let mut governors = Vec::new();
+        for each in BTreeSet::from([TenantId(0), TenantId(tenant)]) {
+            if governs(&user, each) {
+                client.govern(Change::ReserveGid { tenant: each, group: GOVERNORS.into() }).await?;
+            }
+            governors.extend(group_gids::gid(&rules, each, GOVERNORS));
+        }
+
+        let fs = Fs::new(client.clone(), Cred::administrator());
+        Ok(Setup { fs, group: group.into(), tenant, prefix, governors })
     }
 
     /// The path of the team's volume of one kind, which is created if necessary. A new one is attached last,

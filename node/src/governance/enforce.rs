@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use weft_core::access::guard::{self, BindingCache, Edit, ErasureFilter, Judge, Note, PlaceMemory, Subject, Target};
 use weft_core::access::principal::Principal;
+use weft_core::access::teams;
 use weft_core::access::ticket::Ticket;
 use weft_core::entry::{Caller, Cred};
 use weft_core::governance::audit::{Event, action};
@@ -73,6 +74,8 @@ pub(crate) struct Request<'a> {
     pub(super) strict: Arc<[String]>,
     pub(super) level: FeatureLevel,
     pub(super) gateway: bool,
+    /// Whether anything in the cluster has been shared with a group.
+    pub(super) has_shares: bool,
     /// The text of its [`weft_core::governance::audit::Origin`].
     pub(super) origin: String,
     pub(super) reports_reads: bool,
@@ -137,6 +140,7 @@ impl Enforcer {
             strict: self.strict(),
             level,
             gateway,
+            has_shares: self.key_store.as_ref().is_some_and(|key_store| !key_store.rules.reserved().is_empty()),
             origin: envelope.map(|envelope| envelope.origin.clone()).unwrap_or_default(),
             reports_reads: envelope.is_some_and(|envelope| envelope.reports_reads),
             map_version,
@@ -171,6 +175,12 @@ impl Request<'_> {
         cred: &Cred,
         query: &Query,
     ) -> Result<(Result<Answer, Refusal>, Option<Verdict>), ViewError> {
+        if self.has_shares
+            && let Err(refusal) = teams::check_query(view, self.volume, cred, query)?
+        {
+            return Ok((Err(refusal), None));
+        }
+
         let erased = ErasureFilter::of(view, self.volume)?;
         let run = || match (machine::query(view, self.volume, client, cred, query), erased) {
             (Ok(Ok(answer)), Some(erased)) => erased.answer(query, answer),
@@ -260,6 +270,9 @@ impl Request<'_> {
     ) -> Result<(Vec<Note>, Option<Result<Outcome, Refusal>>), Refusal> {
         let mut decide = |view: &dyn View| {
             let mut allowed = self.check_role(op).and(self.check_tenant(view, op)?);
+            if self.has_shares {
+                allowed = allowed.and(teams::check_op(view, self.volume, &caller.cred, op)?);
+            }
             if let Some(erased) = ErasureFilter::of(view, self.volume)? {
                 allowed = allowed.and(erased.op(op)?);
             }

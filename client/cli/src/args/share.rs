@@ -25,7 +25,7 @@ pub(crate) struct ShareArgs {
 /// `weft user hand-over`.
 #[derive(Debug, Args)]
 pub(crate) struct HandOverArgs {
-    /// The present owner, who may be revoked
+    /// The present owner, who may be revoked; uid:NUMBER for one who has no user at this site
     pub(crate) leaver: String,
     /// The new owner
     #[arg(long, value_name = "USER")]

@@ -7,7 +7,7 @@ use weft_client::inheritance::Governing;
 use weft_client::{Attr, Cred, Kind, Volume};
 use weft_core::access::group_gids;
 use weft_core::access::principal::NOBODY;
-use weft_core::access::{EXECUTE, Object, READ, WRITE, verdict};
+use weft_core::access::{EXECUTE, Object, READ, WRITE, teams, verdict};
 
 use super::{governance, inspect, now_s, origins, time};
 use crate::error::{Error, Result};
@@ -207,11 +207,13 @@ fn permissions(ancestry: &[Attr], user: &Principal, memberships: &[u32], right: 
 
     let blocker = |uid, gids: &[u32]| {
         let cred = group_gids::assign(Cred { uid, gid: NOBODY, gids: gids.to_vec(), ..Cred::root() }, memberships);
-        ancestry.iter().rev().find(|attr| {
-            let Attr { kind, mode, uid, gid, .. } = **attr;
+        let chain: Vec<Object<'_>> = ancestry.iter().map(Object::from).collect();
+        let blocking = ancestry.iter().rev().find(|attr| {
             let mask = if attr.ino == target.ino { wanted } else { EXECUTE };
-            !verdict(&cred, Object { kind, mode, uid, gid, acl: attr.acl.as_ref() }, mask).is_allowed()
-        })
+            !verdict(&cred, Object::from(*attr), mask).is_allowed()
+        });
+        let is_unshared = teams::limit(&cred, &chain) & wanted != wanted;
+        blocking.or(ancestry.last().filter(|_| is_unshared))
     };
 
     let tries = uids.iter().flat_map(|uid| [blocker(*uid, &gids), blocker(*uid, &[])]).chain([blocker(NOBODY, &[])]);

@@ -2,7 +2,7 @@
 
 use weft_client::fs::Fs;
 use weft_client::{Attr, Cred, Kind};
-use weft_core::access::{EXECUTE, Object, STICKY, Who, verdict};
+use weft_core::access::{EXECUTE, Object, STICKY, WRITE, Who, verdict};
 
 use super::grantee::{Resolver, Subject};
 use super::rights::{Acls, is_open_to_all, is_private};
@@ -36,6 +36,7 @@ impl Grant {
         let path = self.top.shown();
         let is_top_changed = self.top.store_top(fs, &|seen: &Attr| self.acls(&self.top, seen)).await?;
         let mut warnings = Box::pin(self.open_way(fs)).await?;
+        warnings.extend(self.demoted());
 
         let mut walk = Walk::below(fs, &self.top);
         let mut left_out = Sample::default();
@@ -81,6 +82,21 @@ impl Grant {
         let access = self.access_at(node);
         let owner = self.top.inode.found.uid;
         self.subjects.iter().fold(Acls::of(attr), |acls, subject| acls.grant(attr, subject.who, access, owner))
+    }
+
+    /// Warns of the users whose new entry hides the right of one of their groups to write.
+    fn demoted(&self) -> Vec<String> {
+        let acl = Acls::of(&self.top.inode.found).access;
+        let may_write = |gid: &u32| acl.effective(Who::Group(*gid)).unwrap_or(0) & WRITE != 0;
+
+        let mut warnings = Vec::new();
+        for Subject { name, who, gids } in &self.subjects {
+            if self.access == Access::Read && matches!(who, Who::User(_)) && gids.iter().any(may_write) {
+                let path = self.top.shown();
+                warnings.push(format!("{name} now only reads {path}, although one of its groups may write there"));
+            }
+        }
+        warnings
     }
 
     fn is_named(&self, attr: &Attr) -> bool {

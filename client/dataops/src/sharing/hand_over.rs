@@ -8,9 +8,9 @@ use std::path::Path;
 use serde::Serialize;
 use weft_client::fs::Fs;
 use weft_client::governance::{Change, TenantId};
-use weft_client::{Attr, Cred, Kind, SetAttr};
+use weft_client::{Attr, Cred, Ino, Kind, SetAttr};
 use weft_core::access::principal::OWN_UIDS;
-use weft_core::access::{EXECUTE, Object, Who, verdict};
+use weft_core::access::{EXECUTE, Object, WRITE, Who, teams, verdict};
 use weft_core::ids::VolumeId;
 
 use super::Access;
@@ -34,7 +34,8 @@ pub struct HandOver {
 }
 
 /// Hands over what `leaver` owns in these trees, and its ACL entries within its own directories.
-/// `/` includes the volumes without a junction. `fs` must act as root: see [`weft_client::Cred::administrator`].
+/// `/` includes the volumes without a junction. A leaver who has no user at this site is given as `uid:NUMBER`. `fs`
+/// must act as root: see [`weft_client::Cred::administrator`].
 pub async fn hand_over(fs: &Fs, leaver: &str, successor: &str, paths: &[String], dry_run: bool) -> Result<HandOver> {
     if fs.client().effective_cred(fs.cred())?.uid != 0 {
         return Err(Error::Denied("ask a cluster administrator, or a tenant's that may act as uid 0".into()));
@@ -43,10 +44,9 @@ pub async fn hand_over(fs: &Fs, leaver: &str, successor: &str, paths: &[String],
         return Err(Error::Invalid("the leaver and the successor are the same user".into()));
     }
 
-    let old = Box::pin(find_user(fs, leaver)).await?;
     let new = Box::pin(find_live_user(fs, successor)).await?;
-    let transfer =
-        Transfer { fs, from: own_uid(leaver, &old)?, to: own_uid(successor, &new)?, tenant: new.tenant, dry_run };
+    let old = Box::pin(Leaver::find(fs, leaver, new.tenant)).await?;
+    let transfer = Transfer { fs, from: old.uid, to: own_uid(successor, &new)?, tenant: new.tenant, dry_run };
     let mut tops = Vec::new();
     for path in paths {
         tops.push(Box::pin(Node::open(fs, path)).await?);
@@ -60,7 +60,7 @@ pub async fn hand_over(fs: &Fs, leaver: &str, successor: &str, paths: &[String],
         if !dry_run {
             let note = Change::NoteHandOver {
                 tenant: old.tenant,
-                leaver: leaver.into(),
+                leaver: old.name.clone(),
                 successor: successor.into(),
                 path: top.shown(),
             };
@@ -89,10 +89,37 @@ pub async fn hand_over(fs: &Fs, leaver: &str, successor: &str, paths: &[String],
         )));
     }
 
-    if !old.is_revoked {
+    if old.is_active {
         report.warnings.push(format!("{leaver} keeps its groups and shares until `weft user revoke {leaver}`"));
     }
     Ok(report)
+}
+
+struct Leaver {
+    /// For the audit trail.
+    name: String,
+    uid: u32,
+    tenant: TenantId,
+    is_active: bool,
+}
+
+impl Leaver {
+    /// A bare uid counts as one of `tenant`.
+    async fn find(fs: &Fs, text: &str, tenant: TenantId) -> Result<Leaver> {
+        let Some(number) = text.strip_prefix("uid:") else {
+            let ids = find_user(fs, text).await.map_err(|error| match error {
+                Error::NotFound(why) => Error::NotFound(format!("{why}. Give a user of another site as uid:NUMBER")),
+                error => error,
+            })?;
+            let uid = own_uid(text, &ids)?;
+            return Ok(Leaver { name: text.into(), uid, tenant: ids.tenant, is_active: !ids.is_revoked });
+        };
+
+        match number.parse() {
+            Ok(uid) if uid != 0 => Ok(Leaver { name: format!("uid-{uid}"), uid, tenant, is_active: false }),
+            _ => Err(Error::Invalid(format!("{text} is no person's uid: `weft share PATH` shows the owner of a path"))),
+        }
+    }
 }
 
 /// Warns of the directories above `paths` that the successor cannot pass.
@@ -105,9 +132,11 @@ async fn obstacles(fs: &Fs, paths: &[String], successor: &str, cred: &Cred) -> R
     let mut warnings = Vec::new();
     for dir in dirs {
         let attr = visible(fs.metadata(dir).await.map_err(Error::from))?;
-        if attr.is_some_and(|attr| !verdict(cred, Object::from(&attr), EXECUTE).is_allowed()) {
+        if attr.as_ref().is_some_and(|attr| !verdict(cred, Object::from(attr), EXECUTE).is_allowed()) {
             let dir = dir.display();
             warnings.push(format!("{successor} cannot reach the files in {dir}: `weft share {dir}` shows who can"));
+        } else if attr.is_some_and(|attr| attr.ino == Ino::ROOT && teams::limit(cred, &[(&attr).into()]) & WRITE == 0) {
+            warnings.push(format!("{successor} is not of the team of {}, and needs a share to write", dir.display()));
         }
     }
     Ok(warnings)

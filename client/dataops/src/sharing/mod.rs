@@ -16,6 +16,7 @@ pub use administrator::as_administrator;
 pub use grant::share;
 pub use grantee::Grantee;
 pub use hand_over::{HandOver, hand_over};
+pub(crate) use passage::open_tree;
 pub use remove::unshare;
 use serde::Serialize;
 pub use show::{Share, Sharing, show};

@@ -1,15 +1,16 @@
-//! A *passage* is a group's search-only ACL entry in a closed directory, which leads to a share below it.
+//! A *passage* is a group's search-only ACL entry in a closed directory of a team's volume, which leads to a share
+//! below it.
 
 use std::path::Path;
 
 use futures::StreamExt;
 use weft_client::fs::Fs;
-use weft_client::{Attr, Kind};
-use weft_core::access::{EXECUTE, Who};
+use weft_client::{Attr, Ino, Kind};
+use weft_core::access::{Acl, EXECUTE, Who, teams};
 
 use super::rights::Acls;
 use super::tree::Node;
-use crate::error::{Error, Result, optional, visible};
+use crate::error::{At, Error, Result, optional, visible};
 use crate::tracking::BY_NAME;
 
 /// Opens one, unless the caller may not, or it would expose other entries than the way to `shared`. A user gets none,
@@ -21,9 +22,22 @@ pub(super) async fn open(fs: &Fs, dir: &Path, shared: &Path, who: Who) -> Result
         return Ok(false);
     }
 
-    // A directory on the way that is open to others would expose its own entries.
-    let is_exposed = |path: &Path, attr: &Attr| path != shared && attr.mode & 0o007 != 0;
+    // Elsewhere, a later `chmod` of any entry would admit the group.
+    let root = Box::pin(node.inode.volume.getattr(fs.cred(), Ino::ROOT)).await.at(dir)?;
+    if !teams::is_team_root((&root).into()) {
+        return Ok(false);
+    }
+
+    // A nested volume has its own root, so only that root's mode keeps the group out.
+    let is_exposed = |path: &Path, attr: &Attr| path != shared && attr.ino == Ino::ROOT && attr.mode & 0o007 != 0;
     change_unless(fs, &node, &is_exposed, who, Some(EXECUTE)).await
+}
+
+/// Opens one in a shared directory, and in all that are created below it.
+pub(crate) async fn open_tree(fs: &Fs, dir: &str, gid: u32) -> Result<()> {
+    let who = Who::Group(gid);
+    let add = |acl: Acl| if acl.effective(who).is_none() { acl.with_entry(who, Some(EXECUTE)) } else { acl };
+    Node::open(fs, dir).await?.store(fs, &|attr: &Attr| Acls::of(attr).map(add)).await.map(drop)
 }
 
 /// The directory that names the experiments in `dir`. Clients reach a shared experiment through it.

@@ -65,7 +65,7 @@ impl Acls {
         })
     }
 
-    fn map(self, change: impl Fn(Acl) -> Acl) -> Acls {
+    pub(super) fn map(self, change: impl Fn(Acl) -> Acl) -> Acls {
         Acls { access: change(self.access), default: self.default.map(change) }
     }
 }

@@ -230,7 +230,19 @@ pub(crate) fn logged_models_at<'a>(fs: &'a Fs, path: &'a str) -> BoxFuture<'a, R
         }
 
         let Some(models) = optional(Dir::open(fs, &join(experiment, MODELS)).await)? else { return Ok(found) };
-        for (name, attr) in models.subdirectories().await? {
+        let listed = match models.subdirectories().await {
+            // The leader reads the models' documents for a governor who may not.
+            Err(error) if error.is_denied() => {
+                let dir = fs.locate(experiment).await?;
+                let mut all = dir.volume.logged_models(fs.cred(), dir.found.ino, "").await.map_err(|_| error)?;
+                all.retain(|(_, its_run)| its_run.parse::<RunId>().is_ok_and(|id| run.is_none_or(|run| run == id)));
+                found.extend(all.iter().map(|(model, _)| join(&models.path, model)));
+                return Ok(found);
+            }
+            listed => listed?,
+        };
+
+        for (name, attr) in listed {
             if name.parse::<ModelId>().is_err() {
                 continue;
             }

@@ -122,7 +122,7 @@ impl Acl {
         self.0.iter().any(|(who, _)| matches!(who, Who::User(_) | Who::Group(_)))
     }
 
-    fn rights(&self, wanted: Who) -> Option<u8> {
+    pub(super) fn rights(&self, wanted: Who) -> Option<u8> {
         self.0.iter().find(|(who, _)| *who == wanted).map(|(_, rights)| *rights)
     }
 

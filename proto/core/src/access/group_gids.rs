@@ -12,14 +12,17 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::principal::{NOBODY, Principal};
 use crate::entry::Cred;
-use crate::governance::Rules;
 use crate::governance::reserved_gids::ReservedGids;
+use crate::governance::{GOVERNANCE, Rules};
 use crate::ids::TenantId;
 use crate::limits::MAX_GIDS;
 
 /// The lower half is for tenant 0, so that no name that a tenant chooses collides with one of its groups.
 pub const GROUP_GIDS: Range<u32> = 3_000_000_000..4_000_000_000;
 const HALF: u32 = (GROUP_GIDS.end - GROUP_GIDS.start) / 2;
+
+/// The group whose gid the users with the role `governance` carry.
+pub const GOVERNORS: &str = "weft.governors";
 
 /// [`resolve`] marks a gid with a range that ends in one of these, and so contains no id.
 const CARRIED: u32 = 0;
@@ -43,7 +46,9 @@ pub(crate) fn hash(full_name: &str) -> u32 {
 
 /// The gids of a user's groups.
 pub fn of_user(rules: &Rules, user: &Principal) -> Vec<u32> {
-    user.groups.iter().filter_map(|group| gid(rules, user.tenant, group)).collect()
+    let governors = user.roles.iter().any(|role| role == GOVERNANCE).then_some(GOVERNORS);
+    let groups = user.groups.iter().map(String::as_str).chain(governors);
+    groups.filter_map(|group| gid(rules, user.tenant, group)).collect()
 }
 
 /// The user as a node serves it, with marks for the gids that it carries and those that it must not claim. It is never

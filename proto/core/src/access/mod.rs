@@ -14,6 +14,7 @@ pub mod door;
 pub mod group_gids;
 pub mod guard;
 pub mod principal;
+pub mod teams;
 pub mod ticket;
 
 use crate::entry::Cred;

@@ -92,6 +92,10 @@ pub(super) fn reserve(cx: &mut Context<'_, '_>, tenant: TenantId, name: &str) ->
         )));
     }
 
+    if reservation(cx.out, gid)?.is_none() {
+        check_unused(cx.out, gid, name)?;
+    }
+
     cx.out.put(keys::site_group_gid(gid), codec::encode(&group));
     super::reserved_gids::add(cx, &full_name)
 }
@@ -143,6 +147,14 @@ fn check_unique(view: &dyn View, rules: &Rules, wanted: &[(u32, Group)]) -> Resu
         }
     }
     Ok(!held.is_empty())
+}
+
+/// The members would get the files of a user who has the same number as a gid of its own.
+fn check_unused(view: &dyn View, gid: u32, name: &str) -> Result<(), Fail> {
+    if trust::users(view)?.iter().any(|user| user.principal.gids.0.contains(&(gid, gid))) {
+        return Err(invalid(format!("group {name} would have the gid {gid}, which a user has: give it another name")));
+    }
+    Ok(())
 }
 
 fn reservation(view: &dyn View, gid: u32) -> Result<Option<Group>, ViewError> {

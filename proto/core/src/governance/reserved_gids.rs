@@ -49,6 +49,11 @@ impl ReservedGids {
         if bytes.is_empty() { Ok(ReservedGids::default()) } else { codec::decode(bytes) }
     }
 
+    /// Whether no group has a reserved gid.
+    pub fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+
     /// The groups that a volume of this tenant can be shared with.
     pub fn names(&self, rules: &Rules, tenant: TenantId) -> Vec<String> {
         self.groups.iter().map(|group| &group.1).filter(|name| can_share(rules, tenant, name)).cloned().collect()

@@ -1,7 +1,7 @@
 //! Predicts whether a change would be refused. Unlike an attempt, this leaves no denial in the audit trail.
 
 use super::{Judge, split};
-use crate::access::{self, EXECUTE, WRITE};
+use crate::access::{self, EXECUTE, WRITE, teams};
 use crate::governance::Right;
 use crate::ids::Ino;
 use crate::image::intake;
@@ -47,13 +47,14 @@ impl Judge<'_> {
             let place = self.place(None, dir)?;
             let inode = place.inode();
             let is_mirror = records::head(self.view, self.volume)?.shown != snapshot::NONE;
+            let is_withheld = split(teams::check(self.view, self.volume, None, cred, dir, WRITE))?.is_err();
             let is_permitted = place.is_reachable(cred) && access::may(cred, inode, WRITE | EXECUTE).is_ok();
 
             Ok(WriteRights {
                 is_mutable: !is_mirror && intake::mode(self.view)? == intake::Mode::Open,
                 passes_policies: self.allows(&place, Right::Write),
-                passes_permissions: is_permitted && !inode.flags().has(Flags::SEALED),
-                is_owner: access::owns(cred, inode.uid),
+                passes_permissions: is_permitted && !is_withheld && !inode.flags().has(Flags::SEALED),
+                is_owner: access::owns(cred, inode.uid) && !is_withheld,
             })
         };
         split(find())
