@@ -11,9 +11,10 @@ pub use weft_core::governance::{
     Change, Decision, Expr, Grant, Inspection, Policy, PolicyUpdate, Right, Rules, SyntaxError, Tenant, TenantUpdate,
     governs,
 };
-use weft_core::governance::{GovernAnswer, GovernAsk, VolumeAsk};
+use weft_core::governance::{GovernAnswer, GovernAsk, SmallDirectory, VolumeAsk};
 pub use weft_core::ids::TenantId;
 use weft_core::ids::{Ino, SlotId, VolumeId};
+use weft_core::name::Name;
 use weft_core::namespace::op::Op;
 use weft_core::refusal::Refusal;
 
@@ -270,6 +271,25 @@ impl Volume {
             Ok(GovernAnswer::Dependents(all)) => Ok(all),
             Ok(_) => Err(unexpected()),
             Err(error) if is_too_new(&error) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Lists up to 128 small directories, and reads the file `document` in each, without reporting that read. The
+    /// result is `None` where that takes the usual calls, as for a large file or after any error.
+    pub async fn read_documents(
+        &self,
+        cred: &Cred,
+        dirs: &[Ino],
+        document: Name,
+    ) -> Result<Vec<Option<SmallDirectory>>> {
+        if !self.is_live() || !self.client.shared.servers.reports_reads() {
+            return Ok(vec![None; dirs.len()]);
+        }
+        match self.ask(cred, VolumeAsk::ReadDocuments { dirs: dirs.to_vec(), document }).await {
+            Ok(GovernAnswer::Documents(all)) if all.len() == dirs.len() => Ok(all),
+            Ok(_) => Err(unexpected()),
+            Err(error) if error.refusal().is_some() => Ok(vec![None; dirs.len()]),
             Err(error) => Err(error),
         }
     }

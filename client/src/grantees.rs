@@ -1,11 +1,14 @@
 //! The users and groups that ACLs name. `weft_dataops::sharing` has the same by path.
 
-use weft_core::governance::{GovernAnswer, GovernAsk};
+use bytes::Bytes;
+use weft_core::entry::Cred;
+use weft_core::governance::{GovernAnswer, GovernAsk, VolumeAsk};
 use weft_core::ids::TenantId;
 
 use crate::client::Client;
 use crate::error::Result;
 use crate::governance::{is_too_new, unexpected};
+use crate::volume::Volume;
 
 /// How ACLs see a user.
 #[derive(Clone, Debug)]
@@ -57,6 +60,34 @@ impl Client {
             Ok(_) => Err(unexpected()),
             Err(error) if is_too_new(&error) => Ok(unknown),
             Err(error) => Err(error),
+        }
+    }
+}
+
+impl Volume {
+    /// After this volume has replaced `former`, ends or reduces the shares that were ended or reduced there. Returns
+    /// whether there were any. Below feature level 12 there are no shares.
+    pub async fn keep_unshared(&self, former: &Volume) -> Result<bool> {
+        let users = self.client.governance().await?.users;
+        let ranges = users.iter().filter(|user| user.uids.0.len() == 1).map(|user| user.uids.0[0]);
+        let uids: Vec<u32> = ranges.filter(|(first, last)| first == last).map(|(uid, _)| uid).collect();
+
+        let mut start = Bytes::new();
+        let mut has_changed = false;
+        loop {
+            let ask = VolumeAsk::KeepUnshared { former: former.id(), uids: uids.clone(), start };
+            let (list, next) = match self.ask(&Cred::root(), ask).await {
+                Ok(GovernAnswer::Inodes { list, next }) => (list, next),
+                Ok(_) => return Err(unexpected()),
+                Err(error) if is_too_new(&error) => return Ok(false),
+                Err(error) => return Err(error),
+            };
+
+            has_changed |= !list.is_empty();
+            if next.is_empty() {
+                return Ok(has_changed);
+            }
+            start = next;
         }
     }
 }

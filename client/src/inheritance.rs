@@ -49,6 +49,20 @@ impl Client {
         }
     }
 
+    /// A text that changes with each [unindexed result](weft_core::governance::unindexed), and differs between
+    /// clusters. `None` without users, and below feature level 12.
+    pub async fn index_stamp(&self) -> Result<Option<String>> {
+        if !self.is_authenticated() {
+            return Ok(None);
+        }
+        match self.ask(GovernAsk::Unindexed).await {
+            Ok(GovernAnswer::Unindexed(count)) => Ok(Some(format!("{}:{count}", self.shared.topology.map().site))),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// The names of the strict policies that the caller sees, sorted.
     pub async fn strict_policies(&self) -> Result<Vec<String>> {
         match self.ask(GovernAsk::StrictPolicies).await {

@@ -86,8 +86,8 @@ pub(crate) struct Request<'a> {
 /// The decision about a query in a guarded space.
 pub(crate) struct Verdict {
     space: SpaceId,
-    notes: Vec<Note>,
-    withhold_data: bool,
+    pub(super) notes: Vec<Note>,
+    pub(super) withhold_data: bool,
 }
 
 impl Enforcer {

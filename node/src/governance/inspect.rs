@@ -242,6 +242,12 @@ impl Request<'_> {
                     |view: &dyn View| dirs.iter().map(|dir| guard::latest_listed(view, self.volume, *dir)).collect();
                 group.read(all).await.map(GovernAnswer::LatestListed)
             }
+            VolumeAsk::ReadDocuments { dirs, document } => {
+                Box::pin(self.read_documents(group, cred, &dirs, &document)).await
+            }
+            VolumeAsk::KeepUnshared { former, uids, start } => {
+                Box::pin(self.keep_unshared(group, former, &uids, &start)).await
+            }
             VolumeAsk::IsErased(tree) => {
                 let find = |view: &dyn View| match guard::ErasureFilter::of(view, self.volume)? {
                     Some(erased) => erased.has(tree),

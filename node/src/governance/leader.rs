@@ -148,6 +148,10 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
         }
         GovernAsk::NameGrantees { uids, gids } => governance::grantees::names(view, caller.as_ref(), &uids, &gids),
         GovernAsk::SearchProgress => search_progress(view, caller.as_ref()),
+        GovernAsk::Unindexed => {
+            group.level()?.require(FeatureLevel::REFERENCES)?;
+            governance::unindexed::count(view).map(GovernAnswer::Unindexed)
+        }
         GovernAsk::StrictPolicies => visible_strict(view, caller.as_ref()).map(GovernAnswer::StrictPolicies),
         GovernAsk::Uncovered => visible_uncovered(view, caller.as_ref()).map(GovernAnswer::Uncovered),
         GovernAsk::Requests => {

@@ -98,7 +98,7 @@ impl Request<'_> {
         self.restrict_recorded(group, dir.ino, vec![(dir, Restriction::inheriting(vec![from]))], detail).await
     }
 
-    async fn read_document(&self, unread: &UnreadProduct) -> Result<Vec<u8>, String> {
+    pub(super) async fn read_document(&self, unread: &UnreadProduct) -> Result<Vec<u8>, String> {
         let mut bytes = Vec::new();
         for extent in &unread.extents {
             bytes.resize(extent.offset as usize, 0);
@@ -123,7 +123,7 @@ fn has_logged_call(sample: &[u8]) -> bool {
     [r#""shadow":"#, r#""route_key":"#].iter().all(|key| memchr::memmem::find(sample, key.as_bytes()).is_some())
 }
 
-fn inputs_of(mut bytes: Vec<u8>) -> Result<String, String> {
+pub(super) fn inputs_of(mut bytes: Vec<u8>) -> Result<String, String> {
     let mut files = None;
     if let Some(end) = memchr::memmem::find(&bytes, FILES) {
         files = fingerprints(&bytes[end + 1..]);

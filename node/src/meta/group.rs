@@ -452,7 +452,7 @@ impl Group {
     }
 
     /// Like [`Group::read`], for records that may not be cached. Entries may be applied while `ask` runs.
-    pub(super) async fn query<T>(&self, ask: impl FnOnce(&dyn View) -> Result<T, ViewError>) -> Result<T, Refusal> {
+    pub(crate) async fn query<T>(&self, ask: impl FnOnce(&dyn View) -> Result<T, ViewError>) -> Result<T, Refusal> {
         self.barrier().await?;
         self.query_local(ask)
     }

@@ -315,6 +315,7 @@ impl SiteCommand {
                     | Change::MarkCovered { .. }
                     | Change::DeferSearch { .. }
                     | Change::NoteDoubts { .. }
+                    | Change::NoteUnindexed
                     | Change::NoteInherited { .. },
                 ..
             } => FeatureLevel::REFERENCES,

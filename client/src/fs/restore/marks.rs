@@ -15,6 +15,7 @@ use weft_core::refusal::{Reason, Refusal};
 
 use super::Job;
 use crate::Result;
+use crate::governance::{Change, is_too_new};
 use crate::releases::{MANIFEST, is_version};
 
 pub(super) type Marks = BTreeSet<XattrName>;
@@ -43,6 +44,13 @@ impl Job<'_> {
     }
 
     pub(super) async fn mark(&self, copy: Ino, marks: &Marks) -> Result<()> {
+        if !marks.is_empty() {
+            match Box::pin(self.fs.client.govern(Change::NoteUnindexed)).await {
+                Err(error) if !is_too_new(&error) => return Err(error),
+                _ => {}
+            }
+        }
+
         for mark in marks {
             self.now.set_xattr(&self.fs.cred, copy, mark.clone(), Bytes::new(), XattrMode::Set).await?;
         }

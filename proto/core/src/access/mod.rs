@@ -16,6 +16,7 @@ pub mod guard;
 pub mod principal;
 pub mod teams;
 pub mod ticket;
+pub mod unshared;
 
 use crate::entry::Cred;
 use crate::namespace::inode::{Attr, Inode, Kind};

@@ -43,7 +43,7 @@ use crate::governance::requests::{AccessRequest, RequestState};
 use crate::governance::reserved_gids::ReservedGids;
 use crate::governance::{
     Change, Counters, Expr, GovernAnswer, GovernAsk, Grant, Inspection, Membership, Policy, PolicyUpdate, Rules,
-    Tenant, TenantUpdate, VolumeAsk,
+    SmallDirectory, Tenant, TenantUpdate, VolumeAsk,
 };
 use crate::ids::*;
 use crate::image::handover::{Claim, Handover, Lineage, Marks, Role, Stance, Takeover};
@@ -170,7 +170,7 @@ fn formats() -> Vec<Format> {
         Comment FailedAttempt WriteRights
         GovernAnswer GovernAsk Grant Group Guard Head HeldLeases Hello Holder ImageAsk ImagePage ImagePart ImageReply
         ImageStep Import Inode Inspection Intake Invitation KeptPath KeyCommand KeyTerms Kind Labels Layout LazyMirror
-        MarkedView Patch Withdrawal LossMarks MirrorPromotion
+        MarkedView Patch Withdrawal LossMarks MirrorPromotion SmallDirectory
         LazyStatus Lease LeaseInvalidation Located Location Locator LocatorStep Lock LockKind LockSet Locks MemberState
         Membership MirrorDestination MirrorFailure MirrorOp MirrorPolicy MirrorRequest MirrorResponse MirrorState
         MirrorStep Move Name Nameless NewGroup Node NodeJoin NodeStatus NumberSkip Offer Offered Op OptionalFields
@@ -237,7 +237,8 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_deferred_event(7) site_standby(SiteId(7)) carried(volume) locator(space, chunk) site_tier(TierId(7))
         site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))
         site_directory_name() site_invitation(7) site_taken_policy("name") site_kept(SiteId(7), "name")
-        site_uncovered("name") site_deferred_searches("name") site_doubts("name") mirror_promotion(space)
+        site_uncovered("name") site_deferred_searches("name") site_doubts("name") site_unindexed_results()
+        mirror_promotion(space)
         site_removed() site_key_terms(7) site_account(tenant, "issuer", "subject") unneeded(space, chunk)
         site_secret_holders(user)
         fence(volume) site_promotion(volume) site_slot_swap(space, 7) snapshot_hold(volume, epoch, &[7])

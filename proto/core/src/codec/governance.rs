@@ -18,7 +18,7 @@ use crate::governance::requests::{AccessRequest, RequestState};
 use crate::governance::reserved_gids::ReservedGids;
 use crate::governance::{
     Change, Counters, Expr, GovernAnswer, GovernAsk, Governing, Grant, Inspection, Membership, Policy, PolicyUpdate,
-    Rules, Tenant, TenantUpdate, VolumeAsk,
+    Rules, SmallDirectory, Tenant, TenantUpdate, VolumeAsk,
 };
 use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding};
 use crate::namespace::comments::Comment;
@@ -86,6 +86,7 @@ code_enum!(Change {
     142 => MarkCovered { policy, events },
     155 => NoteInherited { volume, policy },
     180 => DeferSearch { policy },
+    183 => NoteUnindexed,
     220 => NoteDoubts { policy, fingerprint },
     70 => SignIn { by, person },
     71 => Readmit { name },
@@ -126,6 +127,7 @@ code_enum!(GovernAsk {
     140 => Uncovered,
     90 => StrictPolicies,
     215 => SearchProgress,
+    183 => Unindexed,
     161 => LiftRequests,
     238 => ServiceUsers,
     100 => AuditArchive,
@@ -168,6 +170,8 @@ code_enum!(VolumeAsk {
     119 => IsErased(tree),
     125 => MirrorPromotion,
     126 => LatestListed(dirs),
+    127 => ReadDocuments { dirs, document },
+    128 => KeepUnshared { former, uids, start },
     120 => ErasedPage { epoch, dir, after },
     121 => SnapshotCaches,
     122 => FindVersion { at, skips_unreadable },
@@ -221,6 +225,8 @@ code_enum!(GovernAnswer {
     181 => Namesakes(policies),
     90 => StrictPolicies(names),
     215 => SearchProgress(policies),
+    183 => Unindexed(count),
+    127 => Documents(all),
     91 => Governing(all),
     115 => ErasedVersions(versions),
     116 => VersionTrace(trace),
@@ -245,6 +251,7 @@ code_enum!(GovernAnswer {
     100 => AuditArchive(archive),
     195 => Standbys { sites, deferred },
 });
+code_struct!(SmallDirectory { entries, contents });
 code_struct!(Governing { attached, inherited, strict, is_erased });
 code_struct!(Inherited { policy, input, is_lifted });
 code_struct!(Restriction { inherited, is_erased });

@@ -129,13 +129,15 @@ pub enum Change {
     DeferSearch { policy: String },
     /// Notes the [results](super::doubts) that a search has left open. Governors only; needs feature level 12.
     NoteDoubts { policy: String, fingerprint: u64 },
+    /// Counts an [unindexed result](super::unindexed). Needs feature level 12.
+    NoteUnindexed,
 }
 
 impl Change {
     /// Whether it is part of everyday work, and leaves the rules alone.
     pub fn is_frequent(&self) -> bool {
         matches!(self, Change::Record(_) | Change::Catalog { .. } | Change::Published { .. } | Change::Depend { .. })
-            || matches!(self, Change::HoldPin { .. } | Change::SetMirrorDependents { .. })
+            || matches!(self, Change::HoldPin { .. } | Change::SetMirrorDependents { .. } | Change::NoteUnindexed)
             || matches!(self, Change::AgeAuditArchive { .. } | Change::TrimAuditArchive { .. })
     }
 }
@@ -240,6 +242,7 @@ pub(crate) fn apply_from(
                 doubts::note_reviewed(cx.out, policy, *fingerprint)?;
             }
         }
+        Change::NoteUnindexed => super::unindexed::note(cx.out)?,
         Change::SetUser { name, groups, roles } => cx.set_user(name, groups, roles)?,
         Change::Request { policy, path, reason, seconds } => requests::create(&mut cx, policy, path, reason, *seconds)?,
         Change::Decide { id, state } => requests::decide(&mut cx, *id, *state)?,

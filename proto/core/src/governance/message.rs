@@ -27,6 +27,23 @@ use crate::namespace::restrictions::Inherited;
 use crate::namespace::snapshot::PinUsage;
 use crate::site::trust::User;
 
+/// A directory with a few entries, and one of its files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SmallDirectory {
+    /// All of them.
+    pub entries: Vec<(Name, Attr)>,
+    /// Of the file.
+    pub contents: Bytes,
+}
+
+impl SmallDirectory {
+    /// From its fields.
+    pub fn new(entries: Vec<(Name, Attr)>, contents: Bytes) -> SmallDirectory {
+        SmallDirectory { entries, contents }
+    }
+}
+
 /// A request to the leader of the system group. Each variant names its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GovernAsk {
@@ -70,6 +87,8 @@ pub enum GovernAsk {
     StrictPolicies,
     /// `SearchProgress`, of the strict policies that the caller sees. Nodes before feature level 12 lack it.
     SearchProgress,
+    /// `Unindexed`. Needs feature level 12.
+    Unindexed,
     /// `Uncovered`: those that the caller sees. Nodes before feature level 12 lack it.
     Uncovered,
     /// `LiftRequests`; see [`super::lifts::list`]. Needs feature level 12.
@@ -139,6 +158,11 @@ pub enum VolumeAsk {
     MirrorPromotion,
     /// `LatestListed`, for each of these ledgers. It tells only what the catalog is to show, and needs no permission.
     LatestListed(Vec<Ino>),
+    /// `Documents`: the entries of up to 128 directories, each with the contents of its file `document`.
+    ReadDocuments { dirs: Vec<Ino>, document: Name },
+    /// `Inodes`: those that one [page](crate::access::unshared::page) has changed. Administrators only; needs feature
+    /// level 12.
+    KeepUnshared { former: VolumeId, uids: Vec<u32>, start: Bytes },
     /// `VersionOfFile`, or a refusal if the file is erased. `version` is from an earlier answer; without it, a sealed file
     /// whose directory is gone counts as erased if anything in its space is. It needs no permission.
     CheckOpenFile { epoch: Option<Epoch>, file: Birth, is_sealed: bool, version: Option<Birth> },
@@ -306,6 +330,10 @@ pub enum GovernAnswer {
     StrictPolicies(Vec<String>),
     /// By policy; see [`super::uncovered::progress`].
     SearchProgress(Vec<(String, (u64, u64))>),
+    /// See [`super::unindexed`].
+    Unindexed(u64),
+    /// `None` for a directory that needs the usual queries.
+    Documents(Vec<Option<SmallDirectory>>),
     /// See [`super::uncovered::list`].
     Uncovered(Vec<(String, u64)>),
     /// See [`crate::access::guard::Judge::namesakes`].

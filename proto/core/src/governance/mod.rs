@@ -28,10 +28,11 @@ pub mod strict;
 #[cfg(test)]
 mod tests;
 pub mod uncovered;
+pub mod unindexed;
 
 pub use change::{Change, PolicyUpdate, TenantUpdate};
 pub(crate) use change::{apply, apply_from, hand_over_share, raise_version};
 pub use expr::{Expr, MAX_EXPR_BYTES, MAX_EXPR_DEPTH, SyntaxError};
-pub use message::{GovernAnswer, GovernAsk, Governing, Inspection, VolumeAsk};
+pub use message::{GovernAnswer, GovernAsk, Governing, Inspection, SmallDirectory, VolumeAsk};
 pub(crate) use rules::Counters;
 pub use rules::{Decision, GOVERNANCE, Grant, Membership, Policy, Right, Rules, Tenant, governs, rules};

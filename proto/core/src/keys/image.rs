@@ -58,7 +58,7 @@ fn site_class(table: u8) -> Option<Class> {
         // The revocation list, users, access keys with their terms, and accounts.
         80 | 81 | 83..=85 => Some(Class::Cluster),
         // The holders of service users' secrets.
-        182 => Some(Class::Cluster),
+        182 | 183 => Some(Class::Cluster),
         // Governance: rules, requests, the audit trail, the catalog, releases, proposals and erasures.
         160..=170 => Some(Class::Cluster),
         // The audit archive, requests for lifts, and the strict policies.

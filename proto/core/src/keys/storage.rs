@@ -85,6 +85,11 @@ pub(crate) fn site_deferred_searches(policy: &str) -> Bytes {
     Key::of(SITE).u8(177).name(policy.as_bytes()).u8(1).done()
 }
 
+/// The count of results that the index of dependents lacks.
+pub(crate) fn site_unindexed_results() -> Bytes {
+    Key::of(SITE).u8(183).done()
+}
+
 /// The reserved gids that nodes enforce.
 pub(crate) fn site_reserved_gids() -> Bytes {
     Key::of(SITE).u8(181).done()

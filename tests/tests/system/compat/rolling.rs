@@ -358,6 +358,13 @@ fn a_policy_of_0_2_1_admits_the_same_people_after_the_upgrade_and_is_not_inherit
 
     let said = shell.run("weft policy set risk --strict --orphans skip 2>&1");
     assert_eq!(said.matches("plain copies").count(), 1, "{said}");
+
+    // A reader's older client would not pass the policy on.
+    let older = shell.clone().with("OLDER", WEFT_0_2_1.binary());
+    let publish = |user: &str, input: &str| format!(r#""$OLDER" --credential {user} model publish f /{user} {input}"#);
+    older.fails(&publish("ada", "--input s3://risk/loans/1/f"), "0.2.2 or later");
+    older.run(&publish("ada", ""));
+    older.run(&publish("intern", "--input s3://elsewhere/f"));
 }
 
 #[test]

@@ -24,14 +24,14 @@ use crate::{codec, keys};
 /// With a product's birth, the name of an empty attribute on a restored copy of that product or of a part of it.
 pub const COPY_XATTR_PREFIX: &str = "user.weft.copy-of.";
 
-const MANIFEST: &[u8] = b"weft-release.json";
+pub(super) const MANIFEST: &[u8] = b"weft-release.json";
 const SERVED: &[u8] = b"weft-served.json";
 const TOPIC: &[u8] = b"topic.json";
 const DOCUMENTS: [&[u8]; 5] = [MANIFEST, SERVED, TOPIC, b"run.json", b"model.json"];
 const PAGE_ENTRIES: usize = 8192;
 const PAGE_DOCUMENTS: usize = 64;
 /// No run's document is longer, nor the description in a manifest.
-const MAX_READ_BYTES: u64 = 8 << 20;
+pub(super) const MAX_READ_BYTES: u64 = 8 << 20;
 /// How much of a topic is read to recognise a log.
 const SAMPLE_BYTES: u64 = 16 << 10;
 

@@ -1,0 +1,55 @@
+//! Ends the [shares that a promotion has brought back](weft_core::access::unshared). The leader makes the changes as
+//! root, since a policy may deny the administrator.
+
+use bytes::Bytes;
+use futures::future::join_all;
+use weft_core::access::unshared;
+use weft_core::entry::Command;
+use weft_core::governance::{GovernAnswer, governs};
+use weft_core::ids::VolumeId;
+use weft_core::level::FeatureLevel;
+use weft_core::namespace::op::Op;
+use weft_core::refusal::Refusal;
+
+use super::Request;
+use crate::meta::Group;
+
+const CONCURRENCY: usize = 64;
+
+impl Request<'_> {
+    /// Handles one page. It is idempotent.
+    pub(super) async fn keep_unshared(
+        &self,
+        group: &Group,
+        former: VolumeId,
+        uids: &[u32],
+        start: &Bytes,
+    ) -> Result<GovernAnswer, Refusal> {
+        group.level()?.require(FeatureLevel::REFERENCES)?;
+        self.await_map().await;
+        let tenants = [self.tenant(), self.for_volume(former).tenant()];
+        if !self.user.is_admin() || !tenants.into_iter().all(|tenant| governs(self.user, tenant)) {
+            return Err(Refusal::Denied);
+        }
+
+        let retry = Refusal::Busy { retry_after_ms: 200 };
+        let (ops, next) = match group.query(|view| unshared::page(view, self.volume, former, uids, start)).await? {
+            Err(Refusal::Leased { .. }) => return Err(retry),
+            page => page?,
+        };
+
+        for some in ops.chunks(CONCURRENCY) {
+            let propose = |op: &Op| group.propose(None, Command::Op { volume: self.volume, op: op.clone() });
+            for result in join_all(some.iter().map(propose)).await {
+                match result {
+                    Ok(_) | Err(Refusal::Sealed) => {}
+                    Err(Refusal::Changed) => return Err(retry),
+                    Err(refusal) => return Err(refusal),
+                }
+            }
+        }
+
+        let changed = ops.iter().filter_map(|op| op.footprint().inode());
+        Ok(GovernAnswer::Inodes { list: changed.collect(), next })
+    }
+}
