@@ -299,6 +299,19 @@ def test_a_late_input_closes_a_run_and_its_versions(ada, client, name, run, sour
         ada.use().get_run(run)
 
 
+def test_a_late_input_waits_for_results_that_are_not_indexed(client, experiment, name, run, source):
+    policy, inputs = governed_inputs()
+    weft("volume", "create", name)
+    artifacts = f"/experiments/{experiment}/runs/{run}/artifacts"
+    weft("model", "publish", f"weft:{artifacts}", f"/{name}/m")
+    weft("snapshot", "create", f"{name}@s")
+    weft("restore", f"/{name}/m/1", "--to", f"/{name}/copy")
+
+    client.log_inputs(run, inputs)
+
+    assert f"policy {policy}" in weft("access", "explain", f"/{name}/copy")
+
+
 def test_a_late_input_closes_consumers_and_reports_a_lost_one(ada, ours, client, experiment, name, run, source):
     for _ in range(2):
         client.create_model_version(name, source, run_id=run)

@@ -277,7 +277,7 @@ impl Dir {
         queue
     }
 
-    fn decode<T: DeserializeOwned>(&self, entry: &str, bytes: &[u8]) -> Result<T> {
+    pub(crate) fn decode<T: DeserializeOwned>(&self, entry: &str, bytes: &[u8]) -> Result<T> {
         let decoded = serde_json::from_slice(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes));
         decoded.map_err(|error| Error::Corrupt(format!("{} is damaged: {error}", join(&self.path, entry))))
     }

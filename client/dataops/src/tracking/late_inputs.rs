@@ -1,16 +1,18 @@
 //! Passes the strict policies of a run's new input on to the run's earlier results, by a breadth-first search.
 //!
-//! Clients of Weft 0.2.1 and earlier do not enter their results in the index of dependents. Only a search of all volumes
-//! finds these, so the cluster is asked for one: a deferred one unless they are likely, or this search fails.
+//! Only the cluster's search of all volumes finds the results that the index of dependents lacks. If the run may have
+//! any, the call waits for that search. Otherwise a deferred one checks this one.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
 use futures::TryStreamExt;
+use tokio::time::Instant;
 use weft_client::governance::Change;
 
-use super::inheritance::{models_of, warn};
+use super::inheritance::models_of;
 use super::runs::{self, ARTIFACTS};
-use super::{Run, RunId, Status, Tracking, now_ms};
+use super::{Run, RunId, Status, Tracking};
 use crate::dir::Dir;
 use crate::error::{Error, Result, optional};
 use crate::governance::consumers;
@@ -20,7 +22,9 @@ use crate::release::{Dependent, Ledger, State};
 
 /// The most that one error names.
 const MAX_CAUSES: usize = 10;
-const YOUNG_RUN_MS: i64 = 10 * 60 * 1000;
+/// Below the usual timeout of a proxy.
+const SEARCH_WAIT: Duration = Duration::from_secs(50);
+const SEARCH_POLL: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
 struct Search {
@@ -40,9 +44,10 @@ struct Search {
 /// Whether a run has results that the index of dependents lacks.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Unindexed {
+    /// It has no output.
     #[default]
     None,
-    /// It may have output, but is young and still running.
+    /// The cluster has counted none since the run was created.
     Unlikely,
     Possible,
 }
@@ -80,17 +85,12 @@ impl Tracking {
         }
 
         if errors.is_empty() {
-            Box::pin(self.report_unindexed(dir, run.id, &(&new - &run.reported_policies), unindexed)).await?;
+            Box::pin(self.cover_unindexed(dir, run, &new, unindexed)).await?;
         } else if has_open_result || !self.was_searched(run, &new).await? {
             self.ask_for_search(dir, run.id, &new).await?;
             let causes: Vec<String> = errors.iter().take(MAX_CAUSES).map(Error::to_string).collect();
-            return Err(Error::Denied(format!(
-                "the inputs are logged, but results of the run may be open. The cluster searches for them: repeat the \
-                 call later. If it keeps failing, a governor must run {}, and attach the policy to any of these that \
-                 stays open: {}",
-                commands(&new),
-                causes.join("; ")
-            )));
+            let advice = format!(", and attach the policy to any of these that stays open: {}", causes.join("; "));
+            return Err(not_covered(&new, &advice));
         }
 
         let note = |run: &mut Run| {
@@ -100,44 +100,53 @@ impl Tracking {
         runs::update(dir, run.id, &note).await.map(drop)
     }
 
-    async fn report_unindexed(&self, dir: &Dir, id: RunId, new: &BTreeSet<String>, unindexed: Unindexed) -> Result<()> {
+    async fn cover_unindexed(&self, dir: &Dir, run: &Run, new: &BTreeSet<String>, unindexed: Unindexed) -> Result<()> {
         match unindexed {
+            Unindexed::None => Ok(()),
             Unindexed::Unlikely => {
                 for policy in new {
                     Box::pin(self.fs.client().govern(Change::DeferSearch { policy: policy.clone() })).await?;
                 }
                 Ok(())
             }
-            Unindexed::Possible if !new.is_empty() => {
-                let warning = format!(
-                    "an input was logged late, so the cluster searches for further results of this run. If \
-                     `weft cluster status` keeps reporting open results, a governor must run {}",
-                    commands(new)
-                );
-                warn(dir, id, &warning).await?;
-                self.ask_for_search(dir, id, new).await
+            Unindexed::Possible => {
+                self.ask_for_search(dir, run.id, &(new - &run.reported_policies)).await?;
+                self.await_search(new).await
             }
-            Unindexed::Possible | Unindexed::None => Ok(()),
         }
     }
 
+    /// Waits for the searches that have been asked for by now.
+    async fn await_search(&self, policies: &BTreeSet<String>) -> Result<()> {
+        let deadline = Instant::now() + SEARCH_WAIT;
+        let mut due = Box::pin(self.fs.client().visible_uncovered_policies()).await?;
+        due.retain(|(policy, _)| policies.contains(policy));
+
+        while !due.is_empty() {
+            if Instant::now() >= deadline {
+                return Err(not_covered(policies, ""));
+            }
+            tokio::time::sleep(SEARCH_POLL).await;
+
+            let progress = Box::pin(self.fs.client().search_progress()).await?;
+            due.retain(|(policy, events)| progress.iter().any(|(name, (_, done))| name == policy && done < events));
+        }
+        Ok(())
+    }
+
     async fn unindexed(&self, dir: &str, run: &Run) -> Result<Unindexed> {
-        if !matches!(run.status, Status::Running | Status::Scheduled) || run.end_ms.is_some() {
-            return Ok(Unindexed::Possible);
+        let has_ended = !matches!(run.status, Status::Running | Status::Scheduled) || run.end_ms.is_some();
+        let mut has_output = has_ended || !run.metrics.is_empty() || run.artifact_location.is_some();
+        has_output |= !models_of(run).is_empty();
+        if !has_output && let Some(mut entries) = optional(self.fs.read_dir(&join(dir, ARTIFACTS)).await)? {
+            has_output = entries.try_next().await?.is_some();
         }
-
-        let artifacts = join(dir, ARTIFACTS);
-        let mut has_files = !models_of(run).is_empty();
-        if let Some(mut entries) = optional(self.fs.read_dir(&artifacts).await)? {
-            has_files |= entries.try_next().await?.is_some();
-        }
-
-        if !has_files && run.metrics.is_empty() && run.artifact_location.is_none() {
+        if !has_output {
             return Ok(Unindexed::None);
         }
 
-        let is_old = now_ms() - self.fs.metadata(dir).await?.btime.millis() > YOUNG_RUN_MS;
-        Ok(if is_old { Unindexed::Possible } else { Unindexed::Unlikely })
+        let stamp = Box::pin(self.fs.client().index_stamp()).await?;
+        Ok(if stamp == run.index_stamp { Unindexed::Unlikely } else { Unindexed::Possible })
     }
 
     /// The note follows the mark, so a noted policy without a mark has been searched since.
@@ -246,7 +255,11 @@ impl Search {
     }
 }
 
-fn commands(policies: &BTreeSet<String>) -> String {
-    let all: Vec<String> = policies.iter().map(|name| format!("`weft policy set {name} --strict`")).collect();
-    all.join(" and ")
+fn not_covered(policies: &BTreeSet<String>, advice: &str) -> Error {
+    let commands: Vec<String> = policies.iter().map(|name| format!("`weft policy set {name} --strict`")).collect();
+    Error::Denied(format!(
+        "the inputs are logged, but results of the run may be open. The cluster searches for them: repeat the call \
+         later. If it keeps failing, a governor must run {}{advice}",
+        commands.join(" and ")
+    ))
 }

@@ -63,6 +63,9 @@ pub struct Run {
     /// Those for which a search of all volumes has been asked for instead.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) reported_policies: BTreeSet<String>,
+    /// The cluster's [stamp](weft_client::Client::index_stamp) when it was created.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) index_stamp: Option<String>,
     /// What its inputs led to when they were logged.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) resolved: Option<ResolvedOrigins>,

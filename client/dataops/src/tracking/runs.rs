@@ -7,7 +7,8 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use weft_client::{Attr, File};
+use weft_client::{Attr, File, Ino};
+use weft_core::governance::SmallDirectory;
 
 use super::claim::Overlap;
 use super::experiment::{self, REQUESTS, check_active, check_format, set_deleted, set_tag};
@@ -21,8 +22,10 @@ use super::{ACTIVE, Batch, CONCURRENCY, Dataset, ExperimentId, FORMAT, Metric, N
 use super::{RunId, Search, Status, Tracking};
 use crate::dir::Dir;
 use crate::error::{At, Error, Result, optional, visible};
-use crate::path::join;
+use crate::path::{join, name};
 
+const RUNS_PER_REQUEST: usize = 128;
+const CONCURRENT_BATCHES: usize = 4;
 pub(super) const ARTIFACTS: &str = "artifacts";
 const DOCUMENT: &str = "run.json";
 /// The batch that takes the log past a multiple of this writes a checkpoint.
@@ -39,12 +42,14 @@ impl Tracking {
         let parent = self.writable_experiment(experiment).await?;
         let location = experiment::read(&parent, experiment).await?.artifact_location;
         let origins = Box::pin(self.parent_origins(&tags)).await?;
+        let index_stamp = Box::pin(self.fs.client().index_stamp()).await?;
 
         let request = ("run", user, start_ms, &tags);
         let claim = self.claim(parent.child(REQUESTS).await?, &request, Overlap::Separate).await?;
         let id = self.new_id(experiment, claim.nonce);
         let artifact_location = location.map(|uri| format!("{uri}/{id}/{ARTIFACTS}"));
         let mut run = Run { format: FORMAT, user: user.into(), start_ms, artifact_location, tags, ..Run::default() };
+        run.index_stamp = index_stamp;
         if run.name().is_empty() {
             run.tags.insert(NAME_TAG.into(), id.nickname());
         }
@@ -293,15 +298,13 @@ impl Tracking {
                 }
             }
 
-            let loads = stream::iter(unknown).map(|(id, attr)| async move {
-                let dir = runs.listed(&id.to_string(), attr).unreported();
-                Ok::<_, Error>(visible(load(&dir, id).await)?.map(|run| (Arc::new(run), dir.attr)))
-            });
-            let mut loads = loads.buffer_unordered(CONCURRENCY);
+            let batches: Vec<_> = unknown.chunks(RUNS_PER_REQUEST).map(|batch| load_all(runs, batch)).collect();
+            let mut loads = stream::iter(batches).buffer_unordered(CONCURRENT_BATCHES);
             while let Some(loaded) = loads.try_next().await? {
-                let Some((run, attr)) = loaded else { continue };
-                self.cache.put(&attr, "", run.clone(), run.footprint());
-                consider(run, attr);
+                for (run, attr) in loaded {
+                    self.cache.put(&attr, "", run.clone(), run.footprint());
+                    consider(run, attr);
+                }
             }
             Ok(())
         })
@@ -390,14 +393,48 @@ impl Plan {
 fn load(dir: &Dir, id: RunId) -> BoxFuture<'_, Result<Run>> {
     Box::pin(async move {
         let [document, log, active] = dir.entries([DOCUMENT, LOG, ACTIVE]).await?;
-        let stored = dir.read_found::<Run>(DOCUMENT, document).await?;
-        let mut run = Run { id, is_deleted: active.is_none(), ..stored.ok_or_else(|| no_such("run", id))? };
-        check_format(dir, run.format)?;
-
-        let unread = log.filter(|log| log.size != run.log_offset);
-        replay(dir, dir.open_found(LOG, unread).await?, &mut run, u64::MAX).await?;
-        Ok(run)
+        let stored = dir.read_found::<Run>(DOCUMENT, document).await?.ok_or_else(|| no_such("run", id))?;
+        complete(dir, Run { id, is_deleted: active.is_none(), ..stored }, log).await
     })
+}
+
+/// A run, and the attributes of its directory.
+type Loaded = (Arc<Run>, Attr);
+
+/// Those of these runs that this user may read. It reports no read.
+fn load_all<'a>(runs: &'a Dir, batch: &'a [(RunId, Attr)]) -> BoxFuture<'a, Result<Vec<Loaded>>> {
+    Box::pin(async move {
+        let dirs: Vec<Ino> = batch.iter().map(|(_, attr)| attr.ino).collect();
+        let listed = runs.volume.read_documents(runs.fs.cred(), &dirs, name(DOCUMENT)?).await.at(&runs.path)?;
+
+        let mut loads = Vec::new();
+        for ((id, attr), listed) in batch.iter().zip(listed) {
+            let dir = runs.listed(&id.to_string(), attr.clone()).unreported();
+            loads.push(load_listed(dir, *id, listed));
+        }
+        let all: Vec<_> = stream::iter(loads).buffer_unordered(CONCURRENCY / CONCURRENT_BATCHES).try_collect().await?;
+        Ok(all.into_iter().flatten().collect())
+    })
+}
+
+async fn load_listed(dir: Dir, id: RunId, listed: Option<SmallDirectory>) -> Result<Option<Loaded>> {
+    let loaded = match listed {
+        Some(SmallDirectory { entries, contents, .. }) => {
+            let entry = |wanted: &str| entries.iter().find(|(name, _)| name.as_bytes() == wanted.as_bytes());
+            let run = Run { id, is_deleted: entry(ACTIVE).is_none(), ..dir.decode(DOCUMENT, &contents)? };
+            Box::pin(complete(&dir, run, entry(LOG).map(|(_, log)| log.clone()))).await
+        }
+        None => load(&dir, id).await,
+    };
+    Ok(visible(loaded)?.map(|run| (Arc::new(run), dir.attr)))
+}
+
+/// Adds the points after its checkpoint to a stored run.
+async fn complete(dir: &Dir, mut run: Run, log: Option<Attr>) -> Result<Run> {
+    check_format(dir, run.format)?;
+    let unread = log.filter(|log| log.size != run.log_offset);
+    replay(dir, dir.open_found(LOG, unread).await?, &mut run, u64::MAX).await?;
+    Ok(run)
 }
 
 /// Brings the latest points from the checkpoint up to `end` in the log.
