@@ -74,12 +74,32 @@ async fn complete(fs: &Fs, promotion: Promotion, mut notes: Vec<String>) -> Resu
     // The next command may look a volume up by name, at any node.
     fs.client().wait_for_same_map().await?;
 
+    let unshared = Box::pin(keep_unshared(fs, &promotion.volume)).await;
+    notes.extend(noted(&promotion, unshared, "shares that were removed may be back: check them with `weft share`")?);
+
     let refreshed = refresh_catalog(fs, &promotion.volume).await;
     notes.extend(noted(&promotion, refreshed, "the catalog may be out of date")?);
 
     let moved = Box::pin(moved_aliases(fs, &promotion.volume)).await;
     notes.extend(noted(&promotion, moved, ALIASES_UNKNOWN)?);
     Ok(Promoted { promotion, notes })
+}
+
+/// The volume that an unfinished promotion has replaced.
+async fn replaced_by(client: &Client, volume: &Volume) -> Result<Option<Volume>> {
+    let unfinished = client.unfinished_promotions().await?.into_iter().find(|each| each.volume == volume.id());
+    let Some(promotion) = unfinished else { return Ok(None) };
+    Ok(Some(client.volume(&promotion.kept).await?))
+}
+
+async fn keep_unshared(fs: &Fs, volume: &Volume) -> Result<Vec<String>> {
+    if fs.client().is_authenticated()
+        && let Some(former) = replaced_by(fs.client(), volume).await?
+        && volume.keep_unshared(&former).await?
+    {
+        return Ok(vec!["shares that had been removed or reduced stay so".into()]);
+    }
+    Ok(Vec::new())
 }
 
 async fn moved_aliases(fs: &Fs, volume: &Volume) -> Result<Vec<String>> {
@@ -89,11 +109,7 @@ async fn moved_aliases(fs: &Fs, volume: &Volume) -> Result<Vec<String>> {
         return Ok(Vec::new());
     }
 
-    let unfinished = client.unfinished_promotions().await?.into_iter().find(|each| each.volume == volume.id());
-    let former = match unfinished {
-        Some(promotion) => Some(client.volume(&promotion.kept).await?),
-        None => None,
-    };
+    let former = replaced_by(client, volume).await?;
     let Some(moved) = volume.moved_aliases(former.as_ref()).await? else { return Ok(vec![ALIASES_UNKNOWN.into()]) };
 
     let name = &volume.info().name;

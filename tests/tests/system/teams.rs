@@ -99,3 +99,74 @@ fn colleagues_carry_on_and_teams_stay_apart() {
     let said = admin.run("weft snapshot create streams@s; weft snapshot rollback streams@s --json 2>&1 >/dev/null");
     assert!(said.contains("shares"), "{said}");
 }
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn outsiders_and_former_members_get_only_what_is_shared_with_them() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run("umask 022; echo 1 >f; weft put f /public; weft team init risk --readers g:audit");
+    let user = |name: &str, options: &str| {
+        admin.run(&format!("weft user add {name} {options} --out {name}"));
+        admin.clone().with("WEFT_CREDENTIAL", name)
+    };
+    let ada = user("ada", "--group risk");
+    let ben = user("ben", "--group risk");
+    let olga = user("olga", "--group ops");
+    let maria = user("maria", "--role governance");
+
+    ada.run(
+        "weft model publish f /models/m --alias champion; weft model publish f /models/open
+        weft share /models/open --with g:ops; weft cp /public /models/copy; weft user add job --service-of risk",
+    );
+    olga.run("weft cat /models/open/1/f");
+    for outsider in [&olga, &maria] {
+        outsider.fails("weft cat /models/copy", "permission denied");
+        outsider.fails("weft cat /models/m/1/f", "permission denied");
+    }
+    maria.run("weft policy create pii --read g:risk --write g:risk; weft policy attach pii /models/m");
+    maria.run("weft access who-can /models/m; weft policy detach pii /models/m");
+
+    let is_warned = || admin.run("weft cluster status --json || true").contains("secret_with_leaver");
+    assert!(!is_warned());
+    admin.run("weft user set ada --group audit");
+    ada.run("weft cat /models/m/1/f");
+    ada.fails("weft model publish f /models/m", "denied");
+    ada.fails("weft model alias /models/m other 1", "denied");
+    ada.fails("weft share /models/m --with u:olga", "denied");
+    assert!(is_warned());
+    ben.run("weft user revoke job; weft user add job --service-of risk --out job");
+    assert!(!is_warned());
+
+    let uid = admin.json("weft stat --json /models/m")["uid"].clone();
+    admin.run(&format!("weft user hand-over uid:{uid} --to ben"));
+    assert_eq!(ben.json("weft share /models/m --json")["owner"], "ben");
+}
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn a_rollback_brings_back_no_share() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let user = |name: &str, group: &str| {
+        admin.run(&format!("weft user add {name} --group {group} --out {name}"));
+        admin.clone().with("WEFT_CREDENTIAL", name)
+    };
+    let [ada, olga, otto] =
+        [("ada", "risk"), ("olga", "ops"), ("otto", "audit")].map(|(name, group)| user(name, group));
+    admin.run(
+        "echo 1 >f; weft team init risk --readers g:audit; weft mkdir -p /datasets/raw/gone /datasets/pii
+        weft put f /datasets/raw/gone/f; weft share /datasets/raw --with g:ops --write; weft snapshot create datasets@s
+        weft rm -r /datasets/raw/gone; weft share /datasets/raw --with g:ops; weft share /datasets --with g:audit --remove
+        weft policy create pii --read g:risk --write g:risk; weft policy attach pii /datasets/pii",
+    );
+
+    // The second time, the replaced volume is a clone itself.
+    for _ in 0..2 {
+        assert!(admin.run("weft snapshot rollback datasets@s 2>&1").contains("removed or reduced stay so"));
+        otto.fails("weft cat /datasets/raw/gone/f", "permission denied");
+        olga.run("weft cat /datasets/raw/gone/f");
+        olga.fails("weft mkdir /datasets/raw/gone/new", "permission denied");
+        ada.run("weft mkdir /datasets/raw/gone/new");
+    }
+}

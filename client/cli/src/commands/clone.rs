@@ -270,7 +270,7 @@ async fn report_swap(client: &Client, promoted: &Promoted, before: &str, json: b
     let now = promoted.promotion.volume.info().name.as_str();
     promoted.notes.iter().for_each(output::note);
     if client.is_authenticated() {
-        output::note("owners and shares are those of the new contents: repeat later hand-overs and changes of shares");
+        output::note("owners are those of the new contents: repeat later hand-overs, and add later shares again");
     }
 
     if json {
