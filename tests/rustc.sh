@@ -4,5 +4,7 @@
 # It must be bash: dash drops variables such as CARGO_BIN_EXE_weft-sim from the environment.
 case " $* " in
 *" --test "*) exec "$@" -C opt-level=0 ;;
+# Tests start the command thousands of times, and a position-independent one relocates 350,000 addresses at each start.
+*" --crate-name weft "*" --crate-type bin "*"/debug/deps "*) exec "$@" -C relocation-model=static ;;
 *) exec "$@" ;;
 esac
