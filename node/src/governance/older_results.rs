@@ -1,7 +1,12 @@
 //! The results of clients below feature level 12, which neither inherit policies nor enter the index of dependents.
+//!
+//! Such a client is refused data under a strict policy, but can name it by a URI or an id without reading it. So a reader
+//! of a strict policy may name no such input, and starts no run: autologging would ignore the refusal of its inputs.
+
+use std::collections::BTreeSet;
 
 use serde_json::Value;
-use weft_core::access::guard;
+use weft_core::access::guard::{self, StoredResult, UnreadProduct};
 use weft_core::governance::Change;
 use weft_core::level::FeatureLevel;
 use weft_core::namespace::op::Op;
@@ -10,10 +15,6 @@ use weft_core::refusal::Refusal;
 use super::Request;
 use super::products::inputs_of;
 use crate::meta::Group;
-
-/// The inputs that such a client can name without reading them. It is refused the others where a strict policy applies.
-const UNREAD_INPUTS: [&str; 6] =
-    ["/external_inputs", "/datasets", "/model_inputs", "/run_id", "/parent_run", "/registration/run_id"];
 
 impl Request<'_> {
     /// Refuses a result that might have to inherit a policy, and [counts](weft_core::governance::unindexed) any other.
@@ -24,16 +25,24 @@ impl Request<'_> {
         }
 
         for switch in op.switches() {
-            let Some(result) = group.read(|view| guard::result_of(view, self.volume, switch)).await? else { continue };
-            if let Some(policy) = self.readable_strict_policy() {
-                let document = self.read_document(&result).await;
-                if !document.is_ok_and(|document| !names_unread_input(document)) {
-                    let what = format!(
-                        "a reader of the strict policy {policy} needs a client or gateway of Weft 0.2.2 or later to \
-                         name these inputs"
-                    );
-                    return Err(Refusal::Unsupported { what });
+            let may_need_policy = match group.read(|view| guard::result_of(view, self.volume, switch)).await? {
+                Some(StoredResult::Version(manifest)) => !self.unread_inputs(&manifest).await?.is_empty(),
+                Some(StoredResult::Created) => true,
+                Some(StoredResult::Updated { old, new }) => {
+                    if self.unread_inputs(&new).await?.is_subset(&self.unread_inputs(&old).await?) {
+                        continue;
+                    }
+                    true
                 }
+                _ => continue,
+            };
+
+            if may_need_policy && let Some(policy) = self.readable_strict_policy() {
+                let what = format!(
+                    "a reader of the strict policy {policy} needs a client or gateway of Weft 0.2.2 or later to start \
+                     a run, or to name an input by its URI"
+                );
+                return Err(Refusal::Unsupported { what });
             }
             self.enforcer.reporter.change(Change::NoteUnindexed).await?;
         }
@@ -47,16 +56,18 @@ impl Request<'_> {
             is_enforced && self.rules.decide_inherited(name, self.user, now).allows()
         })
     }
+
+    async fn unread_inputs(&self, document: &UnreadProduct) -> Result<BTreeSet<String>, Refusal> {
+        let bytes = self.read_document(document).await.map_err(|_| Refusal::Busy { retry_after_ms: 500 })?;
+        Ok(unread_inputs(bytes))
+    }
 }
 
-/// A user's own file of that name is no result, and need not parse.
-fn names_unread_input(document: Vec<u8>) -> bool {
-    let Some(inputs) = inputs_of(document).ok().and_then(|text| text.parse::<Value>().ok()) else { return false };
-    UNREAD_INPUTS.iter().filter_map(|key| inputs.pointer(key)).any(|value| match value {
-        Value::Array(list) => !list.is_empty(),
-        Value::String(text) => !text.is_empty(),
-        _ => false,
-    })
+/// The inputs that a client can name without reading them, as JSON.
+fn unread_inputs(document: Vec<u8>) -> BTreeSet<String> {
+    let inputs = inputs_of(document).ok().and_then(|text| text.parse::<Value>().ok()).unwrap_or_default();
+    let lists = ["external_inputs", "datasets", "model_inputs"].into_iter().filter_map(|key| inputs[key].as_array());
+    lists.flatten().chain(inputs.get("parent_run")).map(Value::to_string).collect()
 }
 
 #[cfg(test)]
@@ -65,11 +76,10 @@ mod tests {
 
     #[test]
     fn only_inputs_that_need_no_reading_count() {
-        let names = |document: &str| names_unread_input(document.into());
-        assert!(names(r#"{"external_inputs": ["s3://loans/rows.csv"]}"#));
-        assert!(names(r#"{"datasets": [{"name": "loans"}]}"#));
-        assert!(names(r#"{"tags": {"mlflow.parentRunId": "1"}}"#));
-        assert!(!names(r#"{"inputs": [{"path": "/open"}], "external_inputs": [], "registration": {"run_id": ""}}"#));
-        assert!(!names("no JSON"));
+        let count = |document: &str| unread_inputs(document.into()).len();
+        assert_eq!(count(r#"{"external_inputs": ["s3://loans/rows.csv"]}"#), 1);
+        assert_eq!(count(r#"{"datasets": [{"name": "loans"}], "tags": {"mlflow.parentRunId": "1"}}"#), 2);
+        assert_eq!(count(r#"{"inputs": [{"path": "/open"}], "external_inputs": []}"#), 0);
+        assert_eq!(count("no JSON"), 0);
     }
 }

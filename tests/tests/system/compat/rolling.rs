@@ -363,7 +363,10 @@ fn a_policy_of_0_2_1_admits_the_same_people_after_the_upgrade_and_is_not_inherit
     let older = shell.clone().with("OLDER", WEFT_0_2_1.binary());
     let publish = |user: &str, input: &str| format!(r#""$OLDER" --credential {user} model publish f /{user} {input}"#);
     older.fails(&publish("ada", "--input s3://risk/loans/1/f"), "0.2.2 or later");
-    older.run(&publish("ada", ""));
+    older.run(
+        r#"mkdir own; echo '{"datasets": ["a"]}' >own/model.json; "$OLDER" --credential ada model publish own /own"#,
+    );
+    older.fails(r#""$OLDER" --credential intern cat /risk/loans/1/f"#, "permission denied");
     older.run(&publish("intern", "--input s3://elsewhere/f"));
 }
 

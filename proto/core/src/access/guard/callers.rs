@@ -2,8 +2,8 @@
 //! mount, and clients that would not pass the policy on. Neither gets a lease there, so no cache answers them.
 
 use super::place::{Place, locate};
-use super::{Judge, seen, split};
-use crate::governance::{Decision, Right};
+use super::{Judge, Subject, seen, split};
+use crate::governance::{Decision, Right, governs};
 use crate::ids::{Epoch, Ino};
 use crate::level::FeatureLevel;
 use crate::name::Name;
@@ -45,6 +45,12 @@ impl<'a> Judge<'a> {
         if self.is_old_client
             && let Some(policy) = self.strict_policy(place)
         {
+            // A newer client would not help, and searches pass over only this error.
+            let Subject { user, rules, tenant, now, .. } = self.subject;
+            if !rules.decide_inherited(policy, user, now).allows() && !governs(user, tenant) {
+                return Err(Refusal::Denied.into());
+            }
+
             let what = format!("data under the strict policy {policy} needs a client of Weft 0.2.2 or later");
             return Err(Refusal::Unsupported { what }.into());
         }

@@ -246,9 +246,7 @@ impl Judge<'_> {
         } else if is_sample || document.name.as_bytes() == SERVED {
             true
         } else {
-            let id = name.strip_prefix("m-").unwrap_or(name);
-            // A name that is not indexed yet may be shown as a number.
-            name.starts_with('#') || id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit())
+            may_be_tracked(name)
         };
         if !is_product {
             return Ok(None);
@@ -290,6 +288,12 @@ impl Judge<'_> {
         Ok(governs(self.subject.user, self.subject.tenant)
             || self.inspect_at(epoch, ino)?.is_some_and(|found| found.readable))
     }
+}
+
+/// Whether a directory has the name of a run or logged model. A name that is not indexed yet may be shown as a number.
+pub(super) fn may_be_tracked(name: &str) -> bool {
+    let id = name.strip_prefix("m-").unwrap_or(name);
+    name.starts_with('#') || id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
 /// The directory entry of a document, or the mark of a restored copy, which is then both `dir` and `file`.
