@@ -312,6 +312,20 @@ def test_a_late_input_waits_for_results_that_are_not_indexed(client, experiment,
     assert f"policy {policy}" in weft("access", "explain", f"/{name}/copy")
 
 
+def test_a_run_without_a_stamp_waits_even_without_output(ada, client, experiment, run):
+    inputs = governed_inputs()[1]
+    child = client.create_run(experiment).info.run_id
+    # A gateway of Weft 0.2.1 stores neither a stamp nor the nested run's dependence.
+    for each, change in (run, {"index_stamp": None}), (child, {"tags": {"mlflow.parentRunId": run}}):
+        path = f"/experiments/{experiment}/runs/{each}/run.json"
+        weft("put", "-", path, input=json.dumps(json.loads(weft("cat", path)) | change))
+
+    client.log_inputs(run, inputs)
+
+    with refused(DENIED):
+        ada.use().get_run(child)
+
+
 def test_a_late_input_closes_consumers_and_reports_a_lost_one(ada, ours, client, experiment, name, run, source):
     for _ in range(2):
         client.create_model_version(name, source, run_id=run)

@@ -39,7 +39,8 @@ pub(super) fn warn<'a>(
         for site in sites {
             coverage.warnings.push(format!(
                 "site {site} may have earlier results of this data. It restricts them after the change has arrived, \
-                 provided that policy {policy} is strict there: `weft mirror status VOLUME --wait` there waits for that"
+                 provided that policy {policy} is strict there. At that site, `weft site subscribe SITE --wait` or, for \
+                 other mirrors, `weft mirror status VOLUME --wait` waits for that"
             ));
         }
         Ok(coverage)

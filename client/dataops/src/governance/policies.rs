@@ -8,6 +8,7 @@ use weft_client::fs::{Fs, WalkOptions};
 use weft_client::governance::{Change, Governance, Policy, PolicyUpdate, Right};
 use weft_client::{Ino, Kind, Refusal, VolumeId};
 
+use super::consumers::is_run_or_model;
 use super::inheritance::{InputPolicies, of_run};
 use super::strict::Orphans;
 use super::{governance, inspect, inspect_all, now_s};
@@ -168,10 +169,16 @@ pub async fn attach_with(fs: &Fs, name: &str, path: &str, orphans: Orphans) -> R
     let is_strict = super::strict::is_strict(fs, name).await?;
 
     // Afterwards the caller may not be allowed to look.
-    let warnings = uncovered(fs, &path, (!is_strict).then_some(name))
+    let mut warnings = uncovered(fs, &path, (!is_strict).then_some(name))
         .await
         .unwrap_or_else(|error| vec![format!("hard links were not checked: {error}")]);
     let models = logged_models_at(fs, &path).await;
+    if !is_strict && (is_run_or_model(&path) || models.as_ref().is_ok_and(|models| !models.is_empty())) {
+        warnings.push(format!(
+            "versions that were registered from {path} before now stay open: `weft policy set {name} --strict` covers them"
+        ));
+    }
+
     dir.volume.set_policy(dir.found.ino, name, true).await.at(&path)?;
     let of_models = cover_models(fs, name, &path, models).await;
     let covered = super::strict::after_attaching(fs, name, orphans).await?;

@@ -44,10 +44,10 @@ struct Search {
 /// Whether a run has results that the index of dependents lacks.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Unindexed {
-    /// It has no output.
+    /// The cluster has counted none since the run was created, and the run has no output.
     #[default]
     None,
-    /// The cluster has counted none since the run was created.
+    /// The same, but it has output.
     Unlikely,
     Possible,
 }
@@ -135,18 +135,18 @@ impl Tracking {
     }
 
     async fn unindexed(&self, dir: &str, run: &Run) -> Result<Unindexed> {
+        // Even a run without output may have nested runs.
+        if Box::pin(self.fs.client().index_stamp()).await? != run.index_stamp {
+            return Ok(Unindexed::Possible);
+        }
+
         let has_ended = !matches!(run.status, Status::Running | Status::Scheduled) || run.end_ms.is_some();
         let mut has_output = has_ended || !run.metrics.is_empty() || run.artifact_location.is_some();
         has_output |= !models_of(run).is_empty();
         if !has_output && let Some(mut entries) = optional(self.fs.read_dir(&join(dir, ARTIFACTS)).await)? {
             has_output = entries.try_next().await?.is_some();
         }
-        if !has_output {
-            return Ok(Unindexed::None);
-        }
-
-        let stamp = Box::pin(self.fs.client().index_stamp()).await?;
-        Ok(if stamp == run.index_stamp { Unindexed::Unlikely } else { Unindexed::Possible })
+        Ok(if has_output { Unindexed::Unlikely } else { Unindexed::None })
     }
 
     /// The note follows the mark, so a noted policy without a mark has been searched since.

@@ -53,7 +53,7 @@ def unique(items: Iterable[Any]) -> list[Any]:
 
 
 def stored_name(name: str) -> str:
-    """MLflow's clients decode a name until no escape is left. The gateway stores `+` for the `%` of MLflow 2's images."""
+    """MLflow's clients decode a name until no escape is left. In MLflow 2's images, the gateway stores `%` as `+`."""
     name = name.replace("%", "+") if "%step%" in name else name
     while (decoded := unquote(name)) != name:
         name = decoded
