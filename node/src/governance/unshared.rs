@@ -32,9 +32,8 @@ impl Request<'_> {
             return Err(Refusal::Denied);
         }
 
-        let retry = Refusal::Busy { retry_after_ms: 200 };
         let (ops, next) = match group.query(|view| unshared::page(view, self.volume, former, uids, start)).await? {
-            Err(Refusal::Leased { .. }) => return Err(retry),
+            Err(Refusal::Unsupported { .. }) if !self.has_shares => Default::default(),
             page => page?,
         };
 
@@ -42,8 +41,8 @@ impl Request<'_> {
             let propose = |op: &Op| group.propose(None, Command::Op { volume: self.volume, op: op.clone() });
             for result in join_all(some.iter().map(propose)).await {
                 match result {
-                    Ok(_) | Err(Refusal::Sealed) => {}
-                    Err(Refusal::Changed) => return Err(retry),
+                    Ok(_) | Err(Refusal::Sealed | Refusal::NoInode { .. }) => {}
+                    Err(Refusal::Changed) => return Err(Refusal::Busy { retry_after_ms: 200 }),
                     Err(refusal) => return Err(refusal),
                 }
             }
