@@ -149,7 +149,7 @@ impl Volume {
     /// [`crate::FeatureLevel::REFERENCES`].
     ///
     /// # Errors
-    /// EACCES unless `cred` owns the directory `dir`.
+    /// EACCES unless `cred` owns the directory `dir`, or that inode has an ACL and is readable.
     pub async fn pin_for(&self, cred: &Cred, id: u64, dir: Ino) -> Result<Option<Snapshot>> {
         match self.apply(cred, Op::PinFor { id, dir }).await {
             Ok(Outcome::Snapshot(taken)) => Ok(Some(*taken)),

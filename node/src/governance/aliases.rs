@@ -1,7 +1,7 @@
 //! Protected aliases, on the leader of a volume's group. The system group has the protections, and is asked each time.
 
 use weft_core::access::guard::{self, LedgerFacts, Target};
-use weft_core::access::owns;
+use weft_core::access::teams;
 use weft_core::entry::Cred;
 use weft_core::governance::audit::action;
 use weft_core::governance::holds::PinId;
@@ -75,10 +75,10 @@ impl Request<'_> {
 
     /// The protection takes the place of the directory's permissions, so an approver who lacks them acts as its owner.
     async fn check_move(&self, group: &Group, cred: &mut Cred, dir: Ino, link: &Name) -> Result<(), Refusal> {
-        let Some(ledger) = self.ledger(group, cred, dir).await? else { return Ok(()) };
+        let Some(ledger) = self.ledger(group, cred, dir).await? else { return self.check_shares(group, cred, dir) };
         let all = self.protections_of(&ledger).await?;
         let Some(protection) = all.iter().find(|each| each.alias.as_bytes() == &link.as_bytes()[1..]) else {
-            return Ok(());
+            return self.check_shares(group, cred, dir);
         };
 
         if let Err(refusal) = protection.check_move(self.user) {
@@ -91,6 +91,12 @@ impl Request<'_> {
             cred.uid = ledger.owner;
         }
         Ok(())
+    }
+
+    /// The check that `teams::check_op` leaves out for an alias.
+    fn check_shares(&self, group: &Group, cred: &Cred, dir: Ino) -> Result<(), Refusal> {
+        let is_allowed = group.read_local(|view| teams::allows_writing(view, self.volume, cred, dir))?;
+        if is_allowed { Ok(()) } else { Err(Refusal::Denied) }
     }
 
     /// Otherwise a client could put other files in the place of the approved ones.
@@ -122,7 +128,7 @@ impl Request<'_> {
         }
 
         let ledger = self.changeable_ledger(group, cred, dir).await?;
-        let update = ProtectionUpdate::new(self.volume, ledger.path, alias, approvers, owns(cred, ledger.owner));
+        let update = ProtectionUpdate::new(self.volume, ledger.path, alias, approvers, ledger.is_owner);
         self.enforcer.reporter.change_from(&self.origin, Change::Protect { by: self.user.id, update }).await
     }
 

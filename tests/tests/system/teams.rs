@@ -115,11 +115,18 @@ fn outsiders_and_former_members_get_only_what_is_shared_with_them() {
     let olga = user("olga", "--group ops");
     let maria = user("maria", "--role governance");
 
+    let gid = weft_core::access::group_gids::gid(&Default::default(), Default::default(), "ads").unwrap();
+    user("otto", &format!("--uids 4321 --gids {gid}"));
+    admin.fails("weft team init ads", "which a user has");
+
     ada.run(
         "weft model publish f /models/m --alias champion; weft model publish f /models/open
         weft share /models/open --with g:ops; weft cp /public /models/copy; weft user add job --service-of risk",
     );
-    olga.run("weft cat /models/open/1/f");
+    ada.run("weft mkdir /datasets/raw; weft put f /datasets/raw/f; weft share /datasets/raw --with g:ops --write");
+    olga.run("weft model publish f /derived --input /models/open@1 --input /datasets/raw; weft lineage /derived@1");
+    ada.run("weft model protect /models/m champion --approvers g:audit");
+    ben.run("weft mkdir /datasets/raw/later");
     for outsider in [&olga, &maria] {
         outsider.fails("weft cat /models/copy", "permission denied");
         outsider.fails("weft cat /models/m/1/f", "permission denied");
@@ -134,6 +141,10 @@ fn outsiders_and_former_members_get_only_what_is_shared_with_them() {
     ada.fails("weft model publish f /models/m", "denied");
     ada.fails("weft model alias /models/m other 1", "denied");
     ada.fails("weft share /models/m --with u:olga", "denied");
+    ada.fails("weft mkdir /datasets/raw/later/new", "denied");
+    ada.fails("weft model protect /models/open champion --approvers u:ada", "owner");
+    ben.run("weft model publish f /models/m");
+    ada.run("weft model alias /models/m champion 2");
     assert!(is_warned());
     ben.run("weft user revoke job; weft user add job --service-of risk --out job");
     assert!(!is_warned());
@@ -169,4 +180,16 @@ fn a_rollback_brings_back_no_share() {
         olga.fails("weft mkdir /datasets/raw/gone/new", "permission denied");
         ada.run("weft mkdir /datasets/raw/gone/new");
     }
+
+    admin.run(
+        "weft snapshot create datasets@t; weft volume clone datasets@t next; weft mkdir /next/raw/new
+        weft put f /next/raw/new/f; weft share /datasets/raw --with g:ops --remove; weft share /datasets/raw --with u:ada
+        weft volume promote next; weft mkdir /datasets/raw/open
+        weft share /datasets/raw/open --with g:ops",
+    );
+    olga.fails("weft cat /datasets/raw/new/f", "permission denied");
+    ada.fails("weft mkdir /datasets/raw/new/own", "permission denied");
+
+    admin.run("weft snapshot create models@s; weft volume clone models@s flat; weft volume flatten flat");
+    assert!(admin.run("weft volume promote flat --as models 2>&1").contains("may be back"));
 }

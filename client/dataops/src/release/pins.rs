@@ -39,7 +39,11 @@ pub(super) fn take<'a>(
                 None => fs.client().volume(volume).await.at(&what)?,
             };
             if let Some((_, id)) = parse_pin(snapshot) {
-                pin(staged, &handle, id, &what).await?;
+                let input = inputs.iter().find_map(|input| match input {
+                    Input::Snapshot { path, volume: its, .. } if its == volume => Some(path),
+                    _ => None,
+                });
+                pin(staged, &handle, id, input, &what).await?;
                 continue;
             }
 
@@ -95,9 +99,18 @@ fn in_lazy_mirror(volume: &str, input: &str) -> Error {
     ))
 }
 
-async fn pin(staged: &Staged, volume: &Volume, id: u64, what: &str) -> Result<()> {
-    let cred = staged.ledger.fs.cred();
-    let pinned = volume.pin(cred, id).await;
+/// A user who may not list the volume pins it by a shared `input`.
+async fn pin(staged: &Staged, volume: &Volume, id: u64, input: Option<&String>, what: &str) -> Result<()> {
+    let fs = &staged.ledger.fs;
+    let cred = fs.cred();
+    let mut pinned = volume.pin(cred, id).await;
+    if pinned.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Denied))
+        && let Some(input) = input
+        && let Some(taken) = volume.pin_for(cred, id, fs.metadata(input).await?.ino).await.at(what)?
+    {
+        pinned = Ok(taken);
+    }
+
     if pinned.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored)) {
         return Err(in_mirror(&volume.info().name));
     }

@@ -40,8 +40,10 @@ impl Acls {
 
         let mut default = self.default.unwrap_or_else(|| first_default(attr));
         if default.effective(who) != Some(wanted) {
+            // In a team's tree the owner writes as a member, and an entry of its own would outlast that.
+            let is_teams = default.groups().any(|gid| default.effective(Who::Group(gid)).unwrap_or(0) & WRITE != 0);
             default = default.with_entry(who, Some(wanted));
-            if access == Access::Write && ![0, NOBODY].contains(&tree_owner) {
+            if access == Access::Write && !is_teams && ![0, NOBODY].contains(&tree_owner) {
                 default = default.with_entry(Who::User(tree_owner), Some(wanted));
             }
         }

@@ -6,17 +6,19 @@
 
 use super::group_gids::GROUP_GIDS;
 use super::guard::{seen, split};
-use super::{EXECUTE, Object, READ, WRITE, Who, in_group};
+use super::{EXECUTE, Object, READ, STICKY, WRITE, Who, in_group};
 use crate::entry::Cred;
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::namespace::fail::Fail;
 use crate::namespace::op::Op;
 use crate::namespace::query::Query;
 use crate::namespace::records;
+use crate::namespace::switch::{Source, Switch};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 
 const ALL: u8 = READ | WRITE | EXECUTE;
+const PUBLIC: u16 = STICKY | WRITE as u16;
 /// Bounds a walk to the root.
 const MAX_DEPTH: usize = 4096;
 
@@ -38,10 +40,10 @@ pub fn limit(cred: &Cred, chain: &[Object<'_>]) -> u8 {
     let owning = root.acl.filter(|_| in_group(cred, root.gid)).and_then(|acl| acl.effective(Who::OwningGroup));
     let shared = chain.iter().fold(owning.unwrap_or(0), |all, object| all | named_rights(cred, *object));
 
-    // Readers register in directories that everyone may write to.
-    let is_public = chain.iter().take(2).any(|object| object.mode & u16::from(WRITE) != 0);
+    // Readers register as dependents in such a directory, and S3 keeps its uploads in one.
+    let is_public = chain.iter().any(|object| object.mode & PUBLIC == PUBLIC);
     match shared {
-        _ if shared & WRITE != 0 || shared & READ != 0 && is_public => ALL,
+        _ if shared & WRITE != 0 || shared != 0 && is_public => ALL,
         _ if shared & READ != 0 => READ | EXECUTE,
         passage => passage,
     }
@@ -66,7 +68,8 @@ pub fn check_query(view: &dyn View, volume: VolumeId, cred: &Cred, query: &Query
     split(check(view, volume, epoch, cred, ino, mask))
 }
 
-/// Decides a mutation. A request for several leases loses the directories on which the caller may have none.
+/// Decides a mutation. A request for several leases loses the directories on which the caller may have none. Locks and
+/// aliases have their own checks, since readers take part in both.
 ///
 /// # Errors
 /// The store failed.
@@ -78,6 +81,8 @@ pub fn check_op(view: &dyn View, volume: VolumeId, cred: &Cred, op: &mut Op) -> 
         Op::Lease { dir, .. } | Op::Reserve { dir, .. } | Op::Tmpfile { parent: dir, .. } => {
             return split(check(*dir, WRITE));
         }
+        Op::Lock { .. } => return Ok(Ok(())),
+        Op::Switch(switch) if moves_alias(switch) => return Ok(Ok(())),
         _ => {}
     }
 
@@ -86,7 +91,21 @@ pub fn check_op(view: &dyn View, volume: VolumeId, cred: &Cred, op: &mut Op) -> 
     split(footprint.dirs().chain(footprint.inode()).chain(switched).try_for_each(|ino| check(ino, WRITE)))
 }
 
-pub(super) fn check(
+/// Whether a switch sets or removes an alias that may be protected.
+fn moves_alias(switch: &Switch) -> bool {
+    let name = switch.name.as_bytes();
+    name.starts_with(b"@") && name != b"@latest" && matches!(switch.source, Source::Symlink { .. } | Source::Nothing)
+}
+
+/// Whether the shares let the caller change an inode.
+///
+/// # Errors
+/// The store failed.
+pub fn allows_writing(view: &dyn View, volume: VolumeId, cred: &Cred, ino: Ino) -> Result<bool, ViewError> {
+    Ok(split(check(view, volume, None, cred, ino, WRITE))?.is_ok())
+}
+
+fn check(
     view: &dyn View,
     volume: VolumeId,
     epoch: Option<Epoch>,
@@ -160,9 +179,7 @@ mod tests {
         assert_eq!(limit_of(GUESTS, &[&copied], &root), EXECUTE);
         assert_eq!(limit_of(GUESTS, &[&copied, &entry(&inherited, GUESTS, ALL)], &root), ALL);
 
-        let registry = Acl::from_mode(0o777);
-        assert_eq!(limit_of(READERS, &[&inherited, &registry], &root), ALL);
-        assert_eq!(limit_of(GUESTS, &[&inherited, &registry], &root), EXECUTE);
+        assert_eq!(limit_of(READERS, &[&inherited, &Acl::from_mode(0o777)], &root), READ | EXECUTE);
 
         assert_eq!(limit_of(GUESTS, &[&copied], &root.with_mode(0o775)), ALL);
     }

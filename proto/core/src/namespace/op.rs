@@ -124,7 +124,8 @@ pub enum Op {
     /// As [`Op::Rmdir`], but `Changed` if the name does not lead to `dir`, or if the attribute `xattr` of that has
     /// `value`. `Removed`.
     RmdirUnless { parent: Ino, name: Name, dir: Ino, xattr: XattrName, value: Bytes },
-    /// As [`Op::Pin`], for a user who owns the directory `dir`, and may only search the volume's root. `Snapshot`.
+    /// As [`Op::Pin`], for a user who may only search the volume's root, and owns the directory `dir` or reads that inode
+    /// by an ACL. `Snapshot`.
     PinFor { id: u64, dir: Ino },
     /// Replaces an inode's access or default ACL, or `Changed` unless it is `old`. A mode counts as a minimal access ACL.
     /// `entry` is the inode's name. It also serves sealed inodes, and colleagues in a shared tree. `Done`.

@@ -81,7 +81,7 @@ impl<'a> Judge<'a> {
 
         let cred = self.subject.cred;
         let shares = inode.mode & STICKY == 0 && verdict(cred, inode.into(), WRITE).is_allowed();
-        if !(place.is_reachable(cred) && (owns(cred, inode.uid) || shares)) {
+        if !(place.is_reachable(cred) && place.is_within_shares(cred, WRITE) && (owns(cred, inode.uid) || shares)) {
             return Err(self.deny(&place, Right::Write, ""));
         }
         if let Some(each) = inherited.iter().find(|each| !self.decide_inherited(&each.policy).allows()) {

@@ -32,6 +32,8 @@ pub struct LedgerFacts {
     pub owner: u32,
     /// Whether its permissions let the caller change its names.
     pub is_writable: bool,
+    /// Whether the caller owns it or is the superuser, and no team's volume withholds that.
+    pub is_owner: bool,
     /// Whether its volume follows another site's.
     pub is_mirrored: bool,
 }
@@ -53,10 +55,12 @@ pub fn ledger_facts(
             return Err(Refusal::NoEntry.into());
         }
 
+        let is_shared = access::teams::allows_writing(view, volume, cred, dir)?;
         Ok::<_, Fail>(LedgerFacts {
             path: text(&names_to(&layers, volume, dir)?),
             owner: inode.uid,
-            is_writable: access::may(cred, &inode, WRITE | EXECUTE).is_ok(),
+            is_writable: is_shared && access::may(cred, &inode, WRITE | EXECUTE).is_ok(),
+            is_owner: is_shared && access::owns(cred, inode.uid),
             is_mirrored: mirror_token(view, volume)?.is_some(),
         })
     };

@@ -3,6 +3,7 @@
 //! A lock update speaks for all processes of a client, so it is judged by every uid and gid that its user may act as.
 
 use super::{Judge, split};
+use crate::access::group_gids::carried;
 use crate::access::principal::{NOBODY, Principal};
 use crate::access::{Acl, Object, WRITE, verdict};
 use crate::entry::Cred;
@@ -42,7 +43,8 @@ impl Judge<'_> {
 
         let mut guarded = place.chain.iter().take(1 + ledger.unwrap_or(1));
         let is_permitted = guarded.any(|(_, inode)| could_write(self.subject.user, is_root_squashed, inode.into()));
-        let is_writer = is_permitted && self.allows(&place, Right::Write);
+        let is_shared = sole_ids(self.subject.user).is_none_or(|cred| place.is_within_shares(&cred, WRITE));
+        let is_writer = is_permitted && is_shared && self.allows(&place, Right::Write);
 
         let may_be_lock_file = ledger.is_some() || place.inode().size < u64::from(MAX_INLINE);
         Ok(LockRights { is_writer, may_delegate: is_writer || !may_be_lock_file })
@@ -56,10 +58,22 @@ fn depth_in_ledger(chain: &[(Ino, Inode)]) -> Option<usize> {
     Some(below + 1)
 }
 
+/// The ids of a user that has one uid, and no range of gids.
+fn sole_ids(user: &Principal) -> Option<Cred> {
+    let [(uid, last)] = user.uids.0[..] else { return None };
+    if uid != last || user.gids.0.iter().any(|(first, last)| first < last) {
+        return None;
+    }
+
+    let own = user.gids.0.iter().filter(|(first, last)| first == last).map(|(gid, _)| *gid);
+    Some(Cred { uid, gid: NOBODY, gids: own.chain(carried(user)).collect(), ..Cred::default() })
+}
+
 /// Whether a user owns an inode, or may write to it, with any of the ids that it may act as.
 fn could_write(user: &Principal, is_root_squashed: bool, object: Object<'_>) -> bool {
     let has_uid = |uid: &u32| *uid == NOBODY || (user.uids.contains(*uid) && (*uid != 0 || !is_root_squashed));
-    let has_gid = |gid: &u32| *gid == NOBODY || user.gids.contains(*gid);
+    let memberships = carried(user);
+    let has_gid = |gid: &u32| *gid == NOBODY || user.gids.contains(*gid) || memberships.contains(gid);
     if has_uid(&0) || has_uid(&object.uid) {
         return true;
     }
@@ -78,6 +92,7 @@ fn could_write(user: &Principal, is_root_squashed: bool, object: Object<'_>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::access::{Who, group_gids};
     use crate::namespace::inode::Kind;
 
     fn user(uids: &str, gids: &str) -> Principal {
@@ -98,6 +113,16 @@ mod tests {
 
         assert!(could_write(&user("0", ""), false, dir(0o755, None)));
         assert!(!could_write(&user("0", ""), true, dir(0o755, None)));
+    }
+
+    #[test]
+    fn a_member_of_a_shared_group_is_a_writer() {
+        let member = Principal { groups: vec!["risk".into()], ..user("8", "8") };
+        let member = group_gids::resolve(&Default::default(), &Default::default(), &member).unwrap();
+        let acl = Acl::from_mode(0o700).with_entry(Who::Group(carried(&member)[0]), Some(7));
+
+        assert!(could_write(&member, false, dir(0o770, Some(&acl))));
+        assert!(!could_write(&user("8", "8"), false, dir(0o770, Some(&acl))));
     }
 
     #[test]

@@ -213,6 +213,7 @@ impl<'a> Judge<'a> {
             let inode = place.inode();
             let mask = if inode.kind == Kind::Directory { READ | EXECUTE } else { READ };
             let permitted = place.is_reachable(cred) && verdict(cred, inode.into(), mask).is_allowed();
+            let permitted = permitted && place.is_within_shares(cred, mask);
             let shown = place.chain.iter().filter(|_| governs(user, tenant));
             Inspection {
                 policies: place.deciding(Right::Read).into_iter().map(String::from).collect(),
@@ -290,7 +291,9 @@ impl<'a> Judge<'a> {
 
     /// [`Judge::require`], and the file's own permissions, which outside a guarded space are checked only at open.
     fn require_open(&mut self, place: &Place, right: Right) -> Result<(), Fail> {
-        match may_use(self.subject.cred, place.inode(), if right == Right::Read { READ } else { WRITE }) {
+        let cred = self.subject.cred;
+        let mask = if right == Right::Read { READ } else { WRITE };
+        match may_use(cred, place.inode(), mask) && place.is_within_shares(cred, mask) {
             true => self.require(place, right),
             false => Err(self.deny(place, right, "")),
         }

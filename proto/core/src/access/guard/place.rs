@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use super::index::{BindingCache, Index};
 use super::{Judge, Target, seen};
-use crate::access::{EXECUTE, verdict};
+use crate::access::{EXECUTE, teams, verdict};
 use crate::entry::Cred;
 use crate::governance::Right;
 use crate::ids::{Epoch, Ino, VolumeId};
@@ -51,6 +51,12 @@ impl Place {
 
     pub(super) fn is_reachable(&self, cred: &Cred) -> bool {
         self.chain[1..].iter().all(|(_, dir)| verdict(cred, dir.into(), EXECUTE).is_allowed())
+    }
+
+    /// Whether a [team's volume](teams) leaves the caller these rights here.
+    pub(super) fn is_within_shares(&self, cred: &Cred, mask: u8) -> bool {
+        let chain: Vec<_> = self.chain.iter().map(|(_, inode)| inode.into()).collect();
+        teams::limit(cred, &chain) & mask == mask
     }
 
     /// The policies in force that come from inputs.

@@ -203,7 +203,6 @@ impl<'a> Judge<'a> {
             | Op::Seal { dir: ino, .. }
             | Op::Discard { dir: ino }
             | Op::Revise { dir: ino }
-            | Op::PinFor { dir: ino, .. }
             | Op::BeginLedger { dir: ino, .. }
             | Op::EndLedger { dir: ino } => self.change(*ino).map(drop),
             Op::Commit(commit) => check_chunks(client, op).map_err(Fail::from).and(self.write(commit.ino).map(drop)),
@@ -226,6 +225,10 @@ impl<'a> Judge<'a> {
             Op::Lease { dir, .. } | Op::Reserve { dir, .. } => self.write_lease(*dir),
             Op::Lock { ino, held, .. } if !held.is_empty() => self.require_search(&self.place(None, *ino)?),
             Op::Pin { .. } => self.check_pin(),
+            Op::PinFor { dir, .. } => {
+                let place = self.reach(None, *dir)?;
+                self.require_search(&place)
+            }
             Op::DropSnapshot { .. } => self.change(Ino::ROOT).map(drop),
             Op::Lock { .. }
             | Op::Accessed { .. }

@@ -1,7 +1,7 @@
 //! Predicts whether a change would be refused. Unlike an attempt, this leaves no denial in the audit trail.
 
 use super::{Judge, split};
-use crate::access::{self, EXECUTE, WRITE, teams};
+use crate::access::{self, EXECUTE, WRITE};
 use crate::governance::Right;
 use crate::ids::Ino;
 use crate::image::intake;
@@ -47,7 +47,7 @@ impl Judge<'_> {
             let place = self.place(None, dir)?;
             let inode = place.inode();
             let is_mirror = records::head(self.view, self.volume)?.shown != snapshot::NONE;
-            let is_withheld = split(teams::check(self.view, self.volume, None, cred, dir, WRITE))?.is_err();
+            let is_withheld = !place.is_within_shares(cred, WRITE);
             let is_permitted = place.is_reachable(cred) && access::may(cred, inode, WRITE | EXECUTE).is_ok();
 
             Ok(WriteRights {

@@ -60,9 +60,11 @@ pub(super) fn pin(tx: &mut Tx<'_>, id: u64) -> Result<Outcome, Fail> {
     })
 }
 
-/// Takes a pin for a user who has data of their own in the volume.
-pub(super) fn pin_for(tx: &mut Tx<'_>, id: u64, dir: Ino) -> Result<Outcome, Fail> {
-    if !access::owns(tx.cred, tx.directory(dir)?.uid) {
+/// Takes a pin for a user who has data of their own in the volume, or may read something that is shared.
+pub(super) fn pin_for(tx: &mut Tx<'_>, id: u64, ino: Ino) -> Result<Outcome, Fail> {
+    let inode = tx.any_inode(ino)?;
+    let is_shared = inode.acl.is_some() && access::may(tx.cred, &inode, READ).is_ok();
+    if !is_shared && !access::owns(tx.cred, tx.directory(ino)?.uid) {
         return Err(Refusal::Denied.into());
     }
     take_pin(tx, id, |view, volume, cred| Ok(access::may(cred, &records::inode(view, volume, Ino::ROOT)?, EXECUTE)?))
