@@ -149,6 +149,14 @@ fn outsiders_and_former_members_get_only_what_is_shared_with_them() {
     ben.run("weft user revoke job; weft user add job --service-of risk --out job");
     assert!(!is_warned());
 
+    // A guest passes through `/datasets/p`, and cannot list it.
+    ben.run("weft mkdir -p /datasets/p/pii; weft share /datasets/p/pii --with g:ops");
+    admin.run(
+        "weft policy create s --read 'g:ops|r:admin' --write r:admin --strict; weft policy attach s /datasets/p/pii",
+    );
+    olga.run("weft model publish f /guests --input /datasets/p --input /datasets/raw");
+    ben.fails("weft cat /guests/1/f", "denied");
+
     let uid = admin.json("weft stat --json /models/m")["uid"].clone();
     admin.run(&format!("weft user hand-over uid:{uid} --to ben"));
     assert_eq!(ben.json("weft share /models/m --json")["owner"], "ben");

@@ -6,6 +6,7 @@ mod links;
 mod pathless;
 
 use std::collections::{BTreeSet, HashSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use weft_client::fs::Fs;
 use weft_client::governance::Governance;
 use weft_client::inheritance::Governing;
 use weft_client::{Flags, Ino, Kind, Resolved, Volume};
+use weft_core::access::EXECUTE;
 
 use super::inheritance::InputPolicies;
 use super::name_index::{NameIndex, admitting};
@@ -191,7 +193,12 @@ impl Origins {
                     break;
                 }
 
-                let below = visible(subdirectories(fs, &dir, is_full).await)?.unwrap_or_default();
+                let Some(below) = visible(subdirectories(fs, &dir, is_full).await)? else {
+                    if is_searchable(fs, Path::new(&dir)).await? {
+                        self.add_unsearched(fs, &dir).await?;
+                    }
+                    continue;
+                };
                 let inodes = below.iter().map(|(_, each)| (each.volume.clone(), each.found.ino)).collect();
                 let mut answers = Vec::new();
                 for batch in batches(inodes, input) {
@@ -286,6 +293,12 @@ impl Origins {
         }
         Box::pin(policies::nearest(fs, target, false)).await
     }
+}
+
+/// A user who may not list such a directory may still read what is below it.
+async fn is_searchable(fs: &Fs, dir: &Path) -> Result<bool> {
+    let Some(found) = visible(fs.locate(dir).await.map_err(Error::from))? else { return Ok(false) };
+    Ok(visible(found.volume.access(fs.cred(), found.found.ino, EXECUTE).await.at(dir))?.is_some())
 }
 
 impl Batch {

@@ -16,6 +16,7 @@ use crate::error::{At, Error, Result, optional};
 use crate::locate::{Outage, Route, find_paths};
 use crate::path;
 use crate::tracking::inheritance::{cover, logged_models_at};
+use crate::tracking::{BY_NAME, EXPERIMENT_DOCUMENT};
 
 /// The entries that attaching examines for hard links.
 const MAX_EXAMINED: usize = 100_000;
@@ -173,7 +174,7 @@ pub async fn attach_with(fs: &Fs, name: &str, path: &str, orphans: Orphans) -> R
         .await
         .unwrap_or_else(|error| vec![format!("hard links were not checked: {error}")]);
     let models = logged_models_at(fs, &path).await;
-    if !is_strict && (is_run_or_model(&path) || models.as_ref().is_ok_and(|models| !models.is_empty())) {
+    if !is_strict && holds_runs(fs, &path).await {
         warnings.push(format!(
             "versions that were registered from {path} before now stay open: `weft policy set {name} --strict` covers them"
         ));
@@ -183,6 +184,21 @@ pub async fn attach_with(fs: &Fs, name: &str, path: &str, orphans: Orphans) -> R
     let of_models = cover_models(fs, name, &path, models).await;
     let covered = super::strict::after_attaching(fs, name, orphans).await?;
     Ok([warnings, of_models?, covered].concat())
+}
+
+/// Whether a path is in a run or logged model, or is a directory above runs.
+async fn holds_runs(fs: &Fs, path: &str) -> bool {
+    let mut ancestors = std::path::Path::new(path).ancestors().filter_map(|each| each.to_str());
+    if ancestors.any(is_run_or_model) {
+        return true;
+    }
+
+    for sign in [EXPERIMENT_DOCUMENT, &format!("../{EXPERIMENT_DOCUMENT}"), BY_NAME] {
+        if fs.try_exists(path::join(path, sign)).await.unwrap_or(false) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Extends the policy of a run to the logged models that it had `before`, or has now. Returns warnings, and fails

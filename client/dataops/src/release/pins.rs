@@ -39,11 +39,11 @@ pub(super) fn take<'a>(
                 None => fs.client().volume(volume).await.at(&what)?,
             };
             if let Some((_, id)) = parse_pin(snapshot) {
-                let input = inputs.iter().find_map(|input| match input {
-                    Input::Snapshot { path, volume: its, .. } if its == volume => Some(path),
+                let paths = inputs.iter().filter_map(|input| match input {
+                    Input::Snapshot { path, volume: its, .. } if its == volume => Some(path.as_str()),
                     _ => None,
                 });
-                pin(staged, &handle, id, input, &what).await?;
+                pin(staged, &handle, id, paths.collect(), &what).await?;
                 continue;
             }
 
@@ -99,16 +99,15 @@ fn in_lazy_mirror(volume: &str, input: &str) -> Error {
     ))
 }
 
-/// A user who may not list the volume pins it by a shared `input`.
-async fn pin(staged: &Staged, volume: &Volume, id: u64, input: Option<&String>, what: &str) -> Result<()> {
+/// A user who may not list the volume pins it by a shared one of its `inputs`.
+async fn pin(staged: &Staged, volume: &Volume, id: u64, inputs: Vec<&str>, what: &str) -> Result<()> {
     let fs = &staged.ledger.fs;
     let cred = fs.cred();
     let mut pinned = volume.pin(cred, id).await;
-    if pinned.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Denied))
-        && let Some(input) = input
-        && let Some(taken) = volume.pin_for(cred, id, fs.metadata(input).await?.ino).await.at(what)?
-    {
-        pinned = Ok(taken);
+    for input in inputs {
+        if pinned.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Denied)) {
+            pinned = volume.pin_for(cred, id, fs.metadata(input).await?.ino).await.transpose().unwrap_or(pinned);
+        }
     }
 
     if pinned.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored)) {

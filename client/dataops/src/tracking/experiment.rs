@@ -23,7 +23,7 @@ pub(super) const RUNS: &str = "runs";
 pub(super) const MODELS: &str = "models";
 /// Holds the markers of [`super::claim`].
 pub(super) const REQUESTS: &str = ".requests";
-const DOCUMENT: &str = "experiment.json";
+pub(crate) const DOCUMENT: &str = "experiment.json";
 pub(crate) const BY_NAME: &str = "by-name";
 const DEFAULT_NAME: &str = "Default";
 const MAX_TAG_CHARS: usize = 20_000;

@@ -32,8 +32,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use weft_client::fs::Fs;
 
 pub use self::datasets::Dataset;
-pub(crate) use self::experiment::BY_NAME;
 pub use self::experiment::Experiment;
+pub(crate) use self::experiment::{BY_NAME, DOCUMENT as EXPERIMENT_DOCUMENT};
 pub(crate) use self::locations::{Candidate, possible_paths};
 pub use self::logged_model::{LoggedModel, ModelStatus};
 pub use self::metrics::{Metric, Number, Point, Subject};

@@ -33,6 +33,8 @@ struct Search {
     link_count: usize,
     is_bounded: bool,
     is_partial: bool,
+    /// A directory could be passed through, but not listed.
+    has_unlisted: bool,
 }
 
 impl Origins {
@@ -103,7 +105,9 @@ impl Origins {
             covered.insert(PathBuf::from(target));
         }
 
-        if search.is_partial {
+        if search.has_unlisted {
+            self.add_unsearched(fs, path).await?;
+        } else if search.is_partial {
             self.record_partial(path);
         }
         if let Some(link) = unresolved {
@@ -120,7 +124,9 @@ impl Search {
     async fn next_link(&mut self, fs: &Fs) -> Result<Option<PathBuf>> {
         while self.links.is_empty() && !self.is_partial {
             let Some(dir) = self.dirs.pop() else { break };
-            visible(self.list(fs, dir).await)?;
+            if visible(self.list(fs, dir.clone()).await)?.is_none() {
+                self.has_unlisted |= super::is_searchable(fs, &dir).await?;
+            }
         }
 
         // These were listed before the bounds applied.
