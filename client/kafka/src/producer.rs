@@ -226,16 +226,15 @@ impl Producer {
     }
 
     async fn leader(&self, partition: i32) -> Result<Option<Member>> {
-        let state = self.topics.state_path().await?;
+        let path = format!("{}/{GATEWAYS}", self.topics.state_path().await?);
         let find = async {
-            let path = format!("{state}/{GATEWAYS}");
             let Some(dir) = found(Dir::open(&self.topics.fs, &path).await)? else { return Ok(None) };
             Ok(Members::read(&dir, None).await?.leader(&self.topic.name, partition).map(|(_, member)| member.clone()))
         };
 
         find.await.map_err(|error: Error| match error.code() {
             Code::TopicAuthorizationFailed => {
-                let remedy = format!("use a Kafka client, or ask an administrator to `weft share {state}` with you");
+                let remedy = format!("use a Kafka client, or ask an administrator to `weft share {path}` with you");
                 Error::new(error.code(), format!("you may not read the list of gateways: {remedy}"))
             }
             _ => error,

@@ -37,6 +37,10 @@ impl Grant {
         let is_top_changed = self.top.store_top(fs, &|seen: &Attr| self.acls(&self.top, seen)).await?;
         let mut warnings = Box::pin(self.open_way(fs)).await?;
         warnings.extend(self.demoted());
+        if self.top.manifest().is_some() {
+            warnings
+                .push(format!("this shares only the files of {path}: `get` and `--input` need its whole path shared"));
+        }
 
         let mut walk = Walk::below(fs, &self.top);
         let mut left_out = Sample::default();

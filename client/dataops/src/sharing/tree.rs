@@ -80,7 +80,7 @@ impl Node {
     }
 
     /// The path of its manifest, if it may be the top of a version.
-    fn manifest(&self) -> Option<PathBuf> {
+    pub(super) fn manifest(&self) -> Option<PathBuf> {
         let attr = &self.inode.found;
         let is_version = attr.kind == Kind::Directory && is_sealed(attr) && !attr.flags().has(Flags::COUNTED);
         is_version.then(|| self.path.join(MANIFEST))

@@ -41,9 +41,9 @@ pub fn limit(cred: &Cred, chain: &[Object<'_>]) -> u8 {
     let shared = chain.iter().fold(owning.unwrap_or(0), |all, object| all | named_rights(cred, *object));
 
     // Readers register as dependents in such a directory, and S3 keeps its uploads in one.
-    let is_public = chain.iter().any(|object| object.mode & PUBLIC == PUBLIC);
+    let is_public = chain.windows(2).any(|step| step[0].mode & PUBLIC == PUBLIC && named_rights(cred, step[1]) != 0);
     match shared {
-        _ if shared & WRITE != 0 || shared != 0 && is_public => ALL,
+        _ if shared & WRITE != 0 || is_public => ALL,
         _ if shared & READ != 0 => READ | EXECUTE,
         passage => passage,
     }
@@ -165,6 +165,18 @@ mod tests {
             .map(|(uid, acl)| Object { kind: Kind::Directory, mode: acl.mode(), uid, gid: uid, acl: Some(acl) })
             .collect();
         limit(&Cred { uid: 9, gid: 9, gids: vec![gid], ..Cred::default() }, &chain)
+    }
+
+    #[test]
+    fn a_public_directory_counts_only_where_a_share_leads_to_it() {
+        let closed = Acl::from_mode(0o700).with_entry(Who::Group(TEAM), Some(ALL));
+        let passage = closed.clone().with_entry(Who::Group(GUESTS), Some(EXECUTE));
+        let dir = |uid, mode, acl| Object { kind: Kind::Directory, mode, uid, gid: uid, acl };
+        let [public, own, root] = [dir(9, 0o1777, None), dir(9, 0o770, Some(&closed)), dir(0, 0o770, Some(&passage))];
+
+        let guest = Cred { uid: 9, gid: 9, gids: vec![GUESTS], ..Cred::default() };
+        assert_eq!(limit(&guest, &[public, root]), ALL);
+        assert_eq!(limit(&guest, &[public, own, root]), EXECUTE);
     }
 
     #[test]
