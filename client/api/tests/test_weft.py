@@ -258,15 +258,7 @@ def test_a_cloned_run_does_not_close_its_original(key):
         client.log_inputs(client.create_run(experiment).info.run_id, inputs)
 
 
-def is_search_pending_or_done(policy):
-    status = subprocess.run(["weft", "cluster", "status", "--json"], check=False, stdout=subprocess.PIPE, text=True)
-    if policy in status.stdout:
-        return True
-    trail = subprocess.check_output(["weft", "audit", "--user", "weft.cluster", "--json"], text=True)
-    return policy in trail
-
-
-def test_an_input_of_a_finished_run_asks_for_a_search(ada, experiment):
+def test_an_input_of_a_finished_run_needs_no_search(ada, experiment):
     policy, inputs = governed_inputs()
     weft("policy", "set", policy, "--read", "u:admin | !u:admin")
     client = ada.use()
@@ -274,9 +266,7 @@ def test_an_input_of_a_finished_run_asks_for_a_search(ada, experiment):
     client.set_terminated(run)
     client.log_inputs(run, inputs)
 
-    assert f"weft policy set {policy} --strict" in client.get_run(run).data.tags["weft.warning"]
-    wait_until(lambda: is_search_pending_or_done(policy))
-    weft("policy", "set", policy, "--strict", "--orphans", "skip")
+    assert "weft.warning" not in client.get_run(run).data.tags
     weft("policy", "set", policy, "--read", "u:admin")
 
 
@@ -297,33 +287,6 @@ def test_a_late_input_closes_a_run_and_its_versions(ada, client, name, run, sour
     assert versions(ada.use(), name) == []
     with refused(DENIED):
         ada.use().get_run(run)
-
-
-def test_a_late_input_waits_for_results_that_are_not_indexed(client, experiment, name, run, source):
-    policy, inputs = governed_inputs()
-    weft("volume", "create", name)
-    artifacts = f"/experiments/{experiment}/runs/{run}/artifacts"
-    weft("model", "publish", f"weft:{artifacts}", f"/{name}/m")
-    weft("snapshot", "create", f"{name}@s")
-    weft("restore", f"/{name}/m/1", "--to", f"/{name}/copy")
-
-    client.log_inputs(run, inputs)
-
-    assert f"policy {policy}" in weft("access", "explain", f"/{name}/copy")
-
-
-def test_a_run_without_a_stamp_waits_even_without_output(ada, client, experiment, run):
-    inputs = governed_inputs()[1]
-    child = client.create_run(experiment).info.run_id
-    # A gateway of Weft 0.2.1 stores neither a stamp nor the nested run's dependence.
-    for each, change in (run, {"index_stamp": None}), (child, {"tags": {"mlflow.parentRunId": run}}):
-        path = f"/experiments/{experiment}/runs/{each}/run.json"
-        weft("put", "-", path, input=json.dumps(json.loads(weft("cat", path)) | change))
-
-    client.log_inputs(run, inputs)
-
-    with refused(DENIED):
-        ada.use().get_run(child)
 
 
 def test_a_late_input_closes_consumers_and_reports_a_lost_one(ada, ours, client, experiment, name, run, source):

@@ -21,6 +21,12 @@ fn runs_are_tracked_and_versions_are_releases() {
 
 #[test]
 #[ignore = "system tier: needs Python"]
+fn a_late_input_waits_for_the_search() {
+    shell(&Cluster::start_secure(1), QUICK).pytest(TESTS, "test_late_inputs.py");
+}
+
+#[test]
+#[ignore = "system tier: needs Python"]
 fn an_unreadable_file_gets_an_error_status() {
     shell(&Cluster::start_on(&[None], "[chunks]\ngc_grace_s = 1\n"), QUICK).pytest(TESTS, "test_unreadable.py");
 }
