@@ -1,7 +1,8 @@
 //! The results of clients below feature level 12, which neither inherit policies nor enter the index of dependents.
 //!
 //! Such a client is refused data under a strict policy, but can name it by a URI or an id without reading it. So a reader
-//! of a strict policy may name no such input, and starts no run: autologging would ignore the refusal of its inputs.
+//! of a strict policy may name no such input. It starts no run and uploads to none, since autologging ignores the refusal
+//! of an input.
 
 use std::collections::BTreeSet;
 
@@ -24,6 +25,14 @@ impl Request<'_> {
             return Ok(());
         }
 
+        // An upload begins as an unnamed file.
+        if let Op::Tmpfile { parent, .. } = op
+            && let Some(policy) = self.readable_strict_policy()
+            && group.read(|view| guard::holds_artifacts(view, self.volume, *parent)).await?
+        {
+            return Err(too_old(policy, "upload an artifact"));
+        }
+
         for switch in op.switches() {
             let may_need_policy = match group.read(|view| guard::result_of(view, self.volume, switch)).await? {
                 Some(StoredResult::Version(manifest)) => !self.unread_inputs(&manifest).await?.is_empty(),
@@ -38,11 +47,7 @@ impl Request<'_> {
             };
 
             if may_need_policy && let Some(policy) = self.readable_strict_policy() {
-                let what = format!(
-                    "a reader of the strict policy {policy} needs a client or gateway of Weft 0.2.2 or later to start \
-                     a run, or to name an input by its URI"
-                );
-                return Err(Refusal::Unsupported { what });
+                return Err(too_old(policy, "start a run, or to name an input by its URI"));
             }
             self.enforcer.reporter.change(Change::NoteUnindexed).await?;
         }
@@ -61,6 +66,12 @@ impl Request<'_> {
         let bytes = self.read_document(document).await.map_err(|_| Refusal::Busy { retry_after_ms: 500 })?;
         Ok(unread_inputs(bytes))
     }
+}
+
+fn too_old(policy: &str, action: &str) -> Refusal {
+    let what =
+        format!("a reader of the strict policy {policy} needs a client or gateway of Weft 0.2.2 or later to {action}");
+    Refusal::Unsupported { what }
 }
 
 /// The inputs that a client can name without reading them, as JSON.

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use weft_client::FeatureLevel;
 use weft_node::identity::FORMAT;
 use weft_tests::{Cluster, free_port, make_tree, wait_for, weft};
 
 use super::format_of;
+use super::server::{Server, bearer};
 use crate::mirrors::{caught_up, same, trust};
 
 /// A release from which an upgrade starts.
@@ -368,6 +369,33 @@ fn a_policy_of_0_2_1_admits_the_same_people_after_the_upgrade_and_is_not_inherit
     );
     older.fails(r#""$OLDER" --credential intern cat /risk/loans/1/f"#, "permission denied");
     older.run(&publish("intern", "--input s3://elsewhere/f"));
+}
+
+#[test]
+#[ignore = "long tier: needs the binary of Weft 0.2.1"]
+fn a_readers_run_at_a_gateway_of_0_2_1_takes_no_artifact_once_a_policy_is_strict() {
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell().with("OLDER", WEFT_0_2_1.binary());
+    shell.run("weft policy create risk --read u:admin --write u:admin");
+    let key = bearer(&shell.json("weft key create --json"));
+    let mut gateway = Server::start(&shell, r#""$OLDER" gateway --api"#, "");
+    gateway.read_until("serving");
+
+    let post = |call: &str, body: Value| {
+        let response = gateway.request("POST", &format!("/mlflow/api/2.0/mlflow/{call}"), &key, &body.to_string());
+        assert_eq!(response.status, 200, "{response:?}");
+        serde_json::from_str::<Value>(&response.body).unwrap()
+    };
+    let created = post("runs/create", json!({ "experiment_id": "0" }));
+    let run = created["run"]["info"]["run_id"].as_str().unwrap();
+    let artifact = format!("/mlflow/api/2.0/mlflow-artifacts/artifacts/0/runs/{run}/artifacts/model/rows");
+    assert_eq!(gateway.request("PUT", &artifact, &key, "open").status, 200);
+
+    shell.run("weft policy set risk --strict");
+    let refused = gateway.request("PUT", &artifact, &key, "governed");
+    assert!(refused.body.contains("0.2.2 or later"), "{refused:?}");
+    assert_eq!(gateway.request("GET", &artifact, &key, "").body, "open");
+    post("runs/update", json!({ "run_id": run, "status": "FAILED" }));
 }
 
 #[test]

@@ -72,7 +72,7 @@ pub use products::{COPY_XATTR_PREFIX, Product, UnreadProduct};
 pub use reads::ReadFacts;
 pub(crate) use requests::check_write_back;
 pub use requests::target_of;
-pub use results::{StoredResult, result_of};
+pub use results::{StoredResult, holds_artifacts, result_of};
 pub use runs::{CopySearch, FoundCopies, ModelDocuments, RunCopies, find_copies, is_boilerplate, model_documents};
 pub use versions::{FoundVersion, Tombstone, VersionPath, VersionSearch, find_namesakes, find_version};
 pub use write_rights::WriteRights;

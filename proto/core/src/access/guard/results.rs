@@ -1,4 +1,4 @@
-//! Recognises the mutation that publishes a version, or stores a run or logged model.
+//! Recognises the mutation that publishes a version, or stores a run, a logged model or an artifact.
 
 use std::ops::ControlFlow;
 
@@ -33,6 +33,20 @@ pub enum StoredResult {
 pub fn result_of(view: &dyn View, volume: VolumeId, switch: &Switch) -> Result<Option<StoredResult>, ViewError> {
     // The switch itself reports what is missing.
     Ok(split(recognise(view, volume, switch))?.ok().flatten())
+}
+
+/// Whether a directory holds artifacts of a run or logged model.
+///
+/// # Errors
+/// The store failed.
+pub fn holds_artifacts(view: &dyn View, volume: VolumeId, dir: Ino) -> Result<bool, ViewError> {
+    let path = path_of(view, volume, &Target { epoch: None, ino: dir, name: None })?;
+    Ok(is_in_artifacts(&path))
+}
+
+fn is_in_artifacts(path: &str) -> bool {
+    let names: Vec<&str> = path.split('/').collect();
+    names.windows(3).any(|names| matches!(names, ["runs" | "models", id, "artifacts"] if may_be_tracked(id)))
 }
 
 fn recognise(view: &dyn View, volume: VolumeId, switch: &Switch) -> Result<Option<StoredResult>, Fail> {
@@ -92,4 +106,20 @@ fn unread(view: &dyn View, volume: VolumeId, len: u64, extents: Vec<Extent>) -> 
     let space = records::head(view, volume)?.space;
     let product = Product::default();
     Ok(Box::new(UnreadProduct { product, cursor: Bytes::new(), space, len, extents, is_sample: false }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_runs_and_logged_models_have_artifacts() {
+        let check = |path: &str| is_in_artifacts(&path.replace("ID", &"7".repeat(32)));
+        for path in ["/7/runs/ID/artifacts", "/e/7/models/m-ID/artifacts/a/b", "/7/runs/#12/artifacts"] {
+            assert!(check(path), "{path}");
+        }
+        for path in ["", "/7/runs/ID", "/runs/nightly/artifacts", "/builds/ID/artifacts"] {
+            assert!(!check(path), "{path}");
+        }
+    }
 }
