@@ -586,3 +586,14 @@ fn a_clone_or_rollback_warns_if_it_is_easier_to_reach_than_its_origin() {
     lena.run("weft snapshot rollback own@with --keep own0");
     admin.run("weft ls /own/theirs");
 }
+
+#[test]
+fn a_directory_that_a_governor_cannot_search_may_hold_runs() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let maria = user(&admin, "maria", "--role governance");
+    admin.run("weft mkdir /open; (umask 177; weft mkdir /closed); weft policy create p --read p --write p");
+
+    assert!(!maria.run("weft policy attach p /open 2>&1").contains("stay open"));
+    assert!(maria.run("weft policy attach p /closed 2>&1").contains("stay open"));
+}

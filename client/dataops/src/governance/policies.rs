@@ -174,9 +174,9 @@ pub async fn attach_with(fs: &Fs, name: &str, path: &str, orphans: Orphans) -> R
         .await
         .unwrap_or_else(|error| vec![format!("hard links were not checked: {error}")]);
     let models = logged_models_at(fs, &path).await;
-    if !is_strict && holds_runs(fs, &path).await {
+    if !is_strict && may_hold_runs(fs, &path).await {
         warnings.push(format!(
-            "versions that were registered from {path} before now stay open: `weft policy set {name} --strict` covers them"
+            "any versions that were registered from {path} before now stay open: `weft policy set {name} --strict` covers them"
         ));
     }
 
@@ -186,15 +186,15 @@ pub async fn attach_with(fs: &Fs, name: &str, path: &str, orphans: Orphans) -> R
     Ok([warnings, of_models?, covered].concat())
 }
 
-/// Whether a path is in a run or logged model, or is a directory above runs.
-async fn holds_runs(fs: &Fs, path: &str) -> bool {
+/// Whether a path is in a run or logged model, or is a directory above runs. A failed lookup cannot rule that out.
+async fn may_hold_runs(fs: &Fs, path: &str) -> bool {
     let mut ancestors = std::path::Path::new(path).ancestors().filter_map(|each| each.to_str());
     if ancestors.any(is_run_or_model) {
         return true;
     }
 
     for sign in [EXPERIMENT_DOCUMENT, &format!("../{EXPERIMENT_DOCUMENT}"), BY_NAME] {
-        if fs.try_exists(path::join(path, sign)).await.unwrap_or(false) {
+        if fs.try_exists(path::join(path, sign)).await.unwrap_or(true) {
             return true;
         }
     }
