@@ -21,6 +21,12 @@ fn runs_are_tracked_and_versions_are_releases() {
 
 #[test]
 #[ignore = "system tier: needs Python"]
+fn each_kind_of_input_passes_on_its_policy() {
+    shell(&Cluster::start_secure(1), QUICK).pytest(TESTS, "test_inputs.py");
+}
+
+#[test]
+#[ignore = "system tier: needs Python"]
 fn a_late_input_waits_for_the_search() {
     shell(&Cluster::start_secure(1), QUICK).pytest(TESTS, "test_late_inputs.py");
 }

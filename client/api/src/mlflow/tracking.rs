@@ -195,7 +195,7 @@ pub(super) fn logged_models<'a>(
             }
             _ => return Err(unsupported(route)),
         }
-        one(store.logged_model(id).await?)
+        one(store.logged_model_or_version(id).await?)
     })
 }
 

@@ -257,14 +257,18 @@ impl Graph<'_> {
         let mut locations = provenance.external_inputs.clone();
         for dataset in datasets {
             match &dataset.release {
-                Some(id) => releases.push(id),
+                Some(id) => {
+                    releases.push(id);
+                    locations.extend(dataset.locations().into_iter().skip(1));
+                }
                 None => {
-                    locations.extend(dataset.location());
+                    found.extend(dataset.is_opaque().then(|| Source::Uncertain(dataset.uri())));
+                    locations.extend(dataset.locations());
                     locations.extend(dataset.name.starts_with('/').then(|| dataset.name.clone()));
                 }
             }
         }
-        let mut all: BTreeSet<String> = datasets.iter().filter_map(Dataset::location).collect();
+        let mut all: BTreeSet<String> = datasets.iter().flat_map(Dataset::locations).collect();
         all.extend(locations.iter().cloned());
         if let Some(resolved) = &provenance.resolved {
             locations.retain(|location| !resolved.locations.contains(location));

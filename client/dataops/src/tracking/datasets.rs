@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use weft_client::Flags;
 
 use super::names::check_length;
-use super::{Pairs, Roots, Tracking, footprint};
+use super::{Pairs, Roots, Tracking, dataset_source, footprint};
 use crate::error::{Error, Result, visible};
 use crate::path::join;
 use crate::release::{Ledger, Ref, ReleaseId};
@@ -35,16 +35,6 @@ pub struct Dataset {
     pub tags: Pairs,
     /// The version that its source named when it was logged.
     pub release: Option<ReleaseId>,
-}
-
-/// The keys of [`Dataset::source`] that name a place.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Place {
-    uri: Option<String>,
-    url: Option<String>,
-    path: Option<String>,
-    revision: Option<String>,
 }
 
 impl Dataset {
@@ -98,14 +88,17 @@ impl Dataset {
         Ok(())
     }
 
-    pub(crate) fn location(&self) -> Option<String> {
-        let Place { uri, url, path, revision } = serde_json::from_str(&self.source).ok()?;
-        match (self.source_type.as_str(), path) {
-            ("hugging_face", Some(repository)) => {
-                Some(format!("hf://datasets/{repository}@{}", revision.as_deref().unwrap_or("main")))
-            }
-            (_, path) => uri.or(url).or(path),
-        }
+    pub(crate) fn locations(&self) -> Vec<String> {
+        dataset_source::locations(&self.source_type, &self.source)
+    }
+
+    /// Whether it may have been read from anywhere.
+    pub(crate) fn is_opaque(&self) -> bool {
+        self.release.is_none() && dataset_source::is_opaque(&self.source)
+    }
+
+    fn location(&self) -> Option<String> {
+        self.locations().into_iter().next()
     }
 }
 
@@ -120,14 +113,14 @@ pub(super) fn candidates(location: &str, roots: &Roots) -> Vec<String> {
             Some(rest) => (&roots.datasets, rest),
             None => (&roots.models, rest.strip_prefix("models/").unwrap_or(rest)),
         };
-        let rest = rest.strip_prefix("_/").unwrap_or(rest);
+        let (rest, depth) = rest.strip_prefix("_/").map_or((rest, 2), |rest| (rest, 1));
 
         // The revision follows the repository, also before a file's path.
         let path = match rest.split_once('@') {
             Some((repository, rest)) => {
                 format!("{repository}@{}", hub_revision(rest.split('/').next().unwrap_or(rest)))
             }
-            None => rest.splitn(3, '/').take(2).collect::<Vec<_>>().join("/"),
+            None => rest.split('/').take(depth).collect::<Vec<_>>().join("/"),
         };
         return vec![join(root, path)];
     }

@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use weft_client::fs::Fs;
 use weft_client::inheritance::Inherited;
 
+use super::dataset_source::spark_paths;
 use super::experiment::{MODELS, RUNS};
 use super::run::MAX_TAG_CHARS;
 use super::{Dataset, LoggedModel, ModelId, PARENT_TAG, Pairs, Roots, Run, RunId, Tracking, logged_model, runs};
@@ -23,30 +24,50 @@ use crate::path::{self, join, split};
 
 /// MLflow's replies have no place for a warning, so it becomes this tag of the run or version.
 pub(super) const WARNING_TAG: &str = "weft.warning";
+const SPARK_TAG: &str = "sparkDatasourceInfo";
 
 impl Tracking {
-    /// Lets a run inherit from inputs that it is about to record.
+    /// Lets a run inherit from inputs that it is about to record. `models` are their URIs.
     pub(super) async fn inherit_inputs(&self, run: &Dir, datasets: &[Dataset], models: &[String]) -> Result<Origins> {
         let mut origins = Origins::default();
         for dataset in datasets {
             self.add_dataset(&mut origins, dataset).await?;
         }
-        for model in models {
-            let uri = format!("models:/{model}");
-            self.add_location(&mut origins, &uri).await?;
+        for uri in models {
+            self.add_location(&mut origins, uri).await?;
         }
 
-        // Autologging ignores a refusal, which would leave the run open and without its lineage.
-        for input in std::mem::take(&mut origins.ambiguous) {
-            origins.add_unsearched(&self.fs, &input).await?;
-        }
-
+        self.assume_ambiguous(&mut origins).await?;
         origins.policies.apply(&self.fs, &run.volume, run.attr.ino).await?;
         Ok(origins)
     }
 
-    /// The parent that these tags name, as an input: a nested run works on the data that its parent has logged.
-    pub(super) async fn parent_origins(&self, tags: &Pairs) -> Result<Option<Origins>> {
+    /// Autologging ignores a refusal, which would leave the run open and without its lineage.
+    async fn assume_ambiguous(&self, origins: &mut Origins) -> Result<()> {
+        for input in std::mem::take(&mut origins.ambiguous) {
+            origins.add_unsearched(&self.fs, &input).await?;
+        }
+        Ok(())
+    }
+
+    /// The inputs that these tags name.
+    pub(super) async fn tagged_origins(&self, tags: &Pairs) -> Result<Option<Origins>> {
+        let parent = self.parent_origins(tags).await?;
+        let Some(read) = tags.get(SPARK_TAG).filter(|_| self.fs.client().is_authenticated()) else { return Ok(parent) };
+
+        let mut origins = parent.unwrap_or_default();
+        for path in spark_paths(read) {
+            match path {
+                Some(path) => self.add_location(&mut origins, path).await?,
+                None => origins.add_unsearched(&self.fs, SPARK_TAG).await?,
+            }
+        }
+        self.assume_ambiguous(&mut origins).await?;
+        Ok(Some(origins))
+    }
+
+    /// A nested run works on the data that its parent has logged.
+    async fn parent_origins(&self, tags: &Pairs) -> Result<Option<Origins>> {
         let Some(parent) = parent_of(tags).filter(|_| self.fs.client().is_authenticated()) else { return Ok(None) };
         let mut origins = Origins::default();
         if visible(origins.add_path(&self.fs, &self.run_path(parent), &format!("runs:/{parent}")).await)?.is_none() {
@@ -75,8 +96,8 @@ impl Tracking {
         Ok(all)
     }
 
-    pub(super) async fn inherit_parent(&self, id: RunId, parent: Option<Origins>) -> Result<()> {
-        let Some(origins) = parent else { return Ok(()) };
+    pub(super) async fn inherit_tagged(&self, id: RunId, tagged: Option<Origins>) -> Result<()> {
+        let Some(origins) = tagged else { return Ok(()) };
         let dir = self.writable_run(id).await?;
         origins.policies.apply(&self.fs, &dir.volume, dir.attr.ino).await?;
         let record = async {

@@ -3,15 +3,18 @@
 use futures::future::BoxFuture;
 use weft_client::Flags;
 
+use super::dataset_source::unchained;
 use super::datasets::candidates;
 use super::suffixes::Match;
 use super::{Dataset, ModelId, Roots, RunId, Tracking};
 use crate::error::{Error, Result, visible};
 use crate::governance::inputs::Origins;
-use crate::path::{components, join};
+use crate::path::{components, join, split};
 use crate::release::{Ledger, Ref};
 
 const ARTIFACTS_ROUTE: &str = "/api/2.0/mlflow-artifacts/artifacts/";
+/// The rest of such a URL is a path in the cluster.
+const CONSOLE_ROUTES: [&str; 4] = ["raw/", "files/", "releases/", "catalog/"];
 
 /// A path in the cluster that a location may stand for.
 pub(crate) struct Candidate {
@@ -34,8 +37,12 @@ impl Tracking {
             origins.add_tree(&self.fs, &join(&id.path, id.version), &id.to_string()).await?;
         }
 
+        if dataset.is_opaque() {
+            origins.add_unsearched(&self.fs, &dataset.uri()).await?;
+        }
+
         let by_name = dataset.name.starts_with('/').then(|| dataset.name.clone());
-        for location in dataset.location().into_iter().chain(by_name) {
+        for location in dataset.locations().into_iter().chain(by_name) {
             // Under any other spelling, the release may be a namesake.
             let rest = dataset.release.as_ref().and_then(|id| location.strip_prefix(id.path.as_str()));
             let is_release = rest.is_some_and(|rest| rest.starts_with('@'));
@@ -50,6 +57,7 @@ impl Tracking {
     pub(crate) fn add_location<'a>(&'a self, origins: &'a mut Origins, location: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let given = location;
+            let location = unchained(location);
             let artifact = url_path(location).and_then(|path| path.split_once(ARTIFACTS_ROUTE));
             let location =
                 artifact.map_or_else(|| location.to_string(), |(_, rest)| format!("mlflow-artifacts:/{rest}"));
@@ -60,6 +68,9 @@ impl Tracking {
             let resolved = self.add_resolved(origins, &location).await?;
             if resolved.is_some() {
                 origins.locations.insert(given.into());
+            } else if let Some(path) = Box::pin(self.removed_version(&location)).await? {
+                // The policies that it had inherited have gone with it.
+                origins.add_unsearched(&self.fs, &path).await?;
             }
             Box::pin(self.add_by_suffix(origins, &location, resolved)).await
         })
@@ -95,6 +106,26 @@ impl Tracking {
             }
             Ok(None)
         })
+    }
+
+    /// The path of the version that an unresolved location names, if it names one.
+    async fn removed_version(&self, location: &str) -> Result<Option<String>> {
+        if location.starts_with('/')
+            && location.rsplit_once('@').is_some_and(|(_, at)| at.parse::<u64>().is_ok())
+            && visible(self.fs.metadata(join(split(location).0, "")).await.map_err(Error::from))?.is_some()
+        {
+            return Ok(Some(location.into()));
+        }
+
+        for Candidate { path, .. } in possible_paths(location, &self.roots) {
+            if let Reached::Part(dir) = self.reach(&path).await?
+                && let Some(attr) = visible(self.fs.metadata(join(&dir, "")).await.map_err(Error::from))?
+                && attr.flags().has(Flags::LEDGER)
+            {
+                return Ok(Some(path));
+            }
+        }
+        Ok(None)
     }
 
     async fn add_artifact(&self, origins: &mut Origins, uri: &str, rest: &str) -> Result<Option<Match>> {
@@ -164,7 +195,11 @@ pub(super) fn paths_of(location: &str, roots: &Roots) -> Vec<String> {
     if let Some(path) = url_path(location) {
         return match path.strip_prefix("hub/").and_then(|rest| rest.split_once("/resolve/")) {
             Some((repository, rest)) => candidates(&format!("hf://{repository}@{rest}"), roots),
-            None => bucket_paths(location, path).iter().map(|path| join(&roots.buckets, path)).collect(),
+            None => {
+                let in_buckets = bucket_paths(location, path).into_iter().map(|path| join(&roots.buckets, path));
+                let in_console = CONSOLE_ROUTES.iter().filter_map(|route| path.strip_prefix(route));
+                in_buckets.chain(in_console.map(|path| join("/", path))).collect()
+            }
         };
     }
 

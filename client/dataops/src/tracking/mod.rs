@@ -5,6 +5,8 @@
 
 mod artifacts;
 mod claim;
+mod cleared;
+mod dataset_source;
 mod datasets;
 mod deep_matches;
 mod experiment;

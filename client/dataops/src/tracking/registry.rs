@@ -400,7 +400,7 @@ impl Tracking {
     }
 
     /// Those whose names the filter admits.
-    fn registered_models<'a>(&'a self, filter: &'a Filter) -> BoxFuture<'a, Result<Vec<RegisteredModel>>> {
+    pub(super) fn registered_models<'a>(&'a self, filter: &'a Filter) -> BoxFuture<'a, Result<Vec<RegisteredModel>>> {
         Box::pin(async move {
             let Some(root) = visible(path::canonicalize(&self.fs, &self.roots.models).await)? else {
                 return Ok(Vec::new());

@@ -41,7 +41,7 @@ impl Tracking {
         check_length("the user", user, MAX_TAG_CHARS)?;
         let parent = self.writable_experiment(experiment).await?;
         let location = experiment::read(&parent, experiment).await?.artifact_location;
-        let origins = Box::pin(self.parent_origins(&tags)).await?;
+        let origins = Box::pin(self.tagged_origins(&tags)).await?;
         let index_stamp = Box::pin(self.fs.client().index_stamp()).await?;
 
         let request = ("run", user, start_ms, &tags);
@@ -56,7 +56,7 @@ impl Tracking {
 
         let store = async {
             let run = store_new(&parent.child(experiment::RUNS).await?, &id.to_string(), DOCUMENT, run).await?;
-            Box::pin(self.inherit_parent(id, origins)).await?;
+            Box::pin(self.inherit_tagged(id, origins)).await?;
             Ok(run)
         };
         let stored = store.await;
@@ -75,8 +75,8 @@ impl Tracking {
     pub async fn log(&self, id: RunId, mut batch: Batch) -> Result<()> {
         batch.check()?;
         let dir = self.writable_run(id).await?;
-        let origins = Box::pin(self.parent_origins(&batch.tags)).await?;
-        Box::pin(self.inherit_parent(id, origins)).await?;
+        let origins = Box::pin(self.tagged_origins(&batch.tags)).await?;
+        Box::pin(self.inherit_tagged(id, origins)).await?;
         if !batch.params.is_empty() || !batch.tags.is_empty() {
             let add = |run: &mut Run| {
                 run.tags.extend(batch.tags.clone());
@@ -150,7 +150,18 @@ impl Tracking {
         for dataset in &mut datasets {
             dataset.release = self.release_of(dataset).await?;
         }
-        let origins = Box::pin(self.inherit_inputs(&dir, &datasets, models)).await?;
+
+        let mut uris = Vec::new();
+        let mut logged = Vec::new();
+        for model in models {
+            if let Some(version) = self.stand_in(model).await? {
+                uris.push(version.download_uri());
+            } else {
+                uris.push(format!("models:/{model}"));
+                logged.push(model.clone());
+            }
+        }
+        let origins = Box::pin(self.inherit_inputs(&dir, &datasets, &uris)).await?;
 
         let add = |run: &mut Run| {
             for dataset in &datasets {
@@ -158,7 +169,7 @@ impl Tracking {
                     run.datasets.push(dataset.clone());
                 }
             }
-            run.model_inputs.extend(models.iter().cloned());
+            run.model_inputs.extend(logged.iter().cloned());
             Ok(())
         };
         let record = async {
