@@ -181,6 +181,12 @@ impl Request<'_> {
             return Ok((Err(refusal), None));
         }
 
+        // An erasure lists these for a governor, who need not be a reader of the volume. Older mounts mark no guests.
+        let root = Cred::root();
+        let is_about_copies = matches!(query, Query::Snapshots { .. } | Query::Mirrors);
+        let is_own = self.level >= FeatureLevel::REFERENCES && !cred.is_guest();
+        let cred = if is_about_copies && is_own && governs(self.user, self.tenant()) { &root } else { cred };
+
         let erased = ErasureFilter::of(view, self.volume)?;
         let run = || match (machine::query(view, self.volume, client, cred, query), erased) {
             (Ok(Ok(answer)), Some(erased)) => erased.answer(query, answer),

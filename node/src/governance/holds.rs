@@ -48,12 +48,16 @@ impl Request<'_> {
         group.propose(None, Command::Step(step)).await.map(drop)
     }
 
-    /// It needs no permission, because it ends only the holds of a release that is gone.
+    /// It needs no permission, because it ends only the holds of a release that is gone. For a governor, who may have
+    /// erased the release unread, it ends the pins too.
     pub(super) async fn end_holds(&self, group: &Group, tree: Birth) -> Result<(), Refusal> {
         let space = self.volume_in_map().await?.space;
-        let volumes: Vec<VolumeId> = self.enforcer.map.index().volumes_of(space).map(|volume| volume.id).collect();
+        let volumes: Vec<Volume> = self.enforcer.map.index().volumes_of(space).cloned().collect();
         for volume in volumes {
-            self.enforcer.end_holds(group, volume, |holder| holder.tree == tree).await?;
+            self.enforcer.end_holds(group, volume.id, |holder| holder.tree == tree).await?;
+            if governs(self.user, self.user.tenant) && !is_purged(&volume) {
+                self.enforcer.end_pins(group, &volume, |holder| holder.tree == tree).await?;
+            }
         }
         Ok(())
     }
@@ -126,16 +130,25 @@ impl Enforcer {
                 continue;
             }
             self.end_holds(group, volume.id, |holder| spaces.contains(&holder.space)).await?;
+            self.end_pins(group, volume, |holder| spaces.contains(&holder.space)).await?;
+        }
+        Ok(())
+    }
 
-            for each in group.read_local(|view| snapshot::protected(view, volume.id))? {
-                let Some((uid, id)) = parse_pin_name(&each.name) else { continue };
-                let pin = PinId { uid, id };
-                if let Some(holder) = self.pin_holder(volume.space, pin).await?
-                    && spaces.contains(&holder.space)
-                    && self.is_gone(&holder).await?
-                {
-                    self.end_pin(group, volume, pin).await?;
-                }
+    async fn end_pins(
+        &self,
+        group: &Group,
+        volume: &Volume,
+        may_be_gone: impl Fn(&ReleaseIdentity) -> bool,
+    ) -> Result<(), Refusal> {
+        for each in group.read_local(|view| snapshot::protected(view, volume.id))? {
+            let Some((uid, id)) = parse_pin_name(&each.name) else { continue };
+            let pin = PinId { uid, id };
+            if let Some(holder) = self.pin_holder(volume.space, pin).await?
+                && may_be_gone(&holder)
+                && self.is_gone(&holder).await?
+            {
+                self.end_pin(group, volume, pin).await?;
             }
         }
         Ok(())

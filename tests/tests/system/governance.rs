@@ -591,7 +591,8 @@ fn a_clone_or_rollback_warns_if_it_is_easier_to_reach_than_its_origin() {
 fn a_directory_that_a_governor_cannot_search_may_hold_runs() {
     let cluster = Cluster::start_secure(1);
     let admin = cluster.shell();
-    let maria = user(&admin, "maria", "--role governance");
+    admin.run("weft user add maria --role governance --uids $(($(id -u) ? $(id -u) : 1000)) --out maria");
+    let maria = admin.clone().with("WEFT_CREDENTIAL", "maria");
     admin.run("weft mkdir /open; (umask 177; weft mkdir /closed); weft policy create p --read p --write p");
 
     assert!(!maria.run("weft policy attach p /open 2>&1").contains("stay open"));

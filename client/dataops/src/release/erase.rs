@@ -11,11 +11,11 @@ use weft_client::fs::Fs;
 use weft_client::governance::governs;
 use weft_client::{Attr, Found, Ino, Refusal, Timestamp, Volume};
 
-use super::identity;
 use super::ledger::{Ledger, STAGING};
 use super::resolve::{self, Staging};
 use super::wanted::Wanted;
 use super::{Content, Dependent, Info, Input, Manifest, Releases, State};
+use super::{identity, pins};
 use crate::catalog::Catalog;
 use crate::error::{At, Error, Result, optional};
 use crate::governance::time;
@@ -234,12 +234,14 @@ impl Releases {
         }
 
         if target.skips_unreadable {
-            plan.warnings.push("any pins of its inputs stay: `weft snapshot delete --force` removes one".into());
+            plan.warnings.push("pins of its inputs may stay: `weft snapshot delete --force` removes one".into());
         }
 
         let is_deleted = tree.is_deleted();
         if let Some(((info, provenance), attr)) = described.zip(tree.attr) {
             plan.warnings.extend(ledger.release_pins(&attr, &info, &provenance).await?);
+        } else if let Some(birth) = tree.found.as_ref().and_then(|found| found.trace.tree) {
+            plan.warnings.extend(Box::pin(pins::end_everywhere(&self.fs, birth)).await?);
         }
         if !is_deleted && let Err(error) = ledger.sweep_annotations().await {
             plan.warnings.push(format!("annotations of the version stay until the path's next retire: {error}"));
@@ -476,7 +478,7 @@ impl Ledger {
                 plan.holders.extend(self.holders_by_content(manifest, descendants, &mut plan.warnings).await?)
             }
             None => {
-                let unknown = "its aliases, its inputs and other versions with its files are not listed";
+                let unknown = "its aliases and its inputs are not listed, nor perhaps all versions with its files";
                 plan.warnings.push(format!("the version is damaged or gone, or you may not read it: {unknown}"));
             }
         }

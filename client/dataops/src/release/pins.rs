@@ -185,6 +185,24 @@ pub(super) async fn end_holds(fs: &Fs, inputs: &[Input], identities: &Identities
     Ok(())
 }
 
+/// Has the servers end the pins and holds of an erased tree whose inputs are unknown. Returns a warning for each space
+/// that could not be asked.
+pub(super) async fn end_everywhere(fs: &Fs, tree: Birth) -> Result<Vec<String>> {
+    let mut volumes = fs.client().volumes().await?;
+    volumes.retain(|volume| volume.is_live());
+    volumes.sort_by_key(|volume| volume.space);
+    volumes.dedup_by_key(|volume| volume.space);
+
+    let mut warnings = Vec::new();
+    for volume in volumes {
+        let end = async { fs.client().volume_by_id(volume.id).await?.end_holds(fs.cred(), tree).await };
+        if let Err(error) = end.await {
+            warnings.push(format!("any pins of its inputs in volume {} stay: {error}", volume.name));
+        }
+    }
+    Ok(warnings)
+}
+
 /// Deletes the pins that `owner` took for the inputs of a tree in `ledger`. Returns a warning for each that stays.
 pub(super) async fn end(ledger: &Ledger, inputs: &[Input], identities: &Identities, owner: u32) -> Result<Vec<String>> {
     let volumes = Volumes::fetch(&ledger.fs).await?;

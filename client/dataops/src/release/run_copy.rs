@@ -80,9 +80,7 @@ impl Ledger {
             }
         }
 
-        if !named.own.is_empty() {
-            Box::pin(self.list_siblings(trace, plan)).await;
-        }
+        Box::pin(self.list_siblings(trace, plan)).await;
 
         search.skip = None;
         for owner in &named.inputs {

@@ -115,12 +115,31 @@ impl Ledger {
         volumes.extend(dir.volume.relatives().await.at(root)?);
 
         for volume in volumes {
-            self.list_numbered(&volume, dir.found.ino, root, found).await?;
-            for snapshot in volume.snapshots(self.fs.cred()).await.at(root)? {
-                self.list_numbered(&volume.at(&snapshot), dir.found.ino, root, found).await?;
+            let list = async {
+                self.list_numbered(&volume, dir.found.ino, root, found).await?;
+                for snapshot in volume.snapshots(self.fs.cred()).await.at(root)? {
+                    self.list_numbered(&volume.at(&snapshot), dir.found.ino, root, found).await?;
+                }
+                Result::<()>::Ok(())
+            };
+            match list.await {
+                Err(denial) if denial.is_denied() => {
+                    found.extend(self.with_models(&volume, root).await?.ok_or(denial)?)
+                }
+                listed => listed?,
             }
         }
         Ok(())
+    }
+
+    /// The experiments that have logged models, from the leader's slower search. `None` if that hides a result's name.
+    async fn with_models(&self, volume: &Volume, root: &str) -> Result<Option<BTreeSet<String>>> {
+        let products = self.fs.client().products(self.fs.cred(), volume.info()).await?;
+        let names = products.iter().map(|product| split(&product.path).1);
+        if names.clone().any(|name| name.starts_with('#')) {
+            return Ok(None);
+        }
+        Ok(Some(names.filter_map(|name| name.parse::<ModelId>().ok()).map(|id| join(root, id.experiment())).collect()))
     }
 
     async fn list_numbered(&self, volume: &Volume, dir: Ino, root: &str, found: &mut BTreeSet<String>) -> Result<()> {

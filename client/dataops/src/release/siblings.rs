@@ -1,6 +1,6 @@
-//! Lists the other releases that have a file of a version from a run.
+//! Lists the other releases that have a file of a version, and its restored copies.
 //!
-//! Earlier clients did not record a release's run, so the search goes by content. The leaders report fingerprints of
+//! A release need not have recorded its source, so the search goes by content. The leaders report fingerprints of
 //! each release's files, and only the manifests of the matches are read.
 
 use std::collections::BTreeSet;
@@ -30,6 +30,8 @@ struct Erased {
 #[derive(Deserialize)]
 struct Summary {
     digest: Option<String>,
+    /// The birth of the product that it was restored from.
+    copy_of: Option<String>,
     /// `None` if it has too many files.
     fingerprints: Option<BTreeSet<u64>>,
 }
@@ -61,7 +63,7 @@ impl Ledger {
 
     async fn list_siblings_in(&self, volume: &site::Volume, erased: &Erased, plan: &mut ErasePlan) -> Result<()> {
         let mut candidates = self.fs.client().products(self.fs.cred(), volume).await?;
-        candidates.retain(|product| erased.may_share_with(product));
+        candidates.retain(|product| erased.may_share_with(product) || erased.is_restored_as(product));
         if candidates.is_empty() {
             return Ok(());
         }
@@ -75,6 +77,11 @@ impl Ledger {
                 Some(top) => top.shown(&Route::parse(&product.path)),
                 None => format!("{}:{}", volume.name, product.path),
             };
+            if erased.is_restored_as(&product) {
+                plan.leave(format!("the restored copy {dir} stays until it is deleted, with its snapshots"));
+                continue;
+            }
+
             let (path, version) = split(&dir);
             unnamed += usize::from(version.starts_with('#'));
 
@@ -100,6 +107,11 @@ impl Ledger {
 }
 
 impl Erased {
+    fn is_restored_as(&self, product: &Product) -> bool {
+        let original = serde_json::from_str::<Summary>(&product.inputs).ok().and_then(|summary| summary.copy_of);
+        self.tree.is_some_and(|tree| original == Some(tree.to_string()))
+    }
+
     fn may_share_with(&self, product: &Product) -> bool {
         if product.governing.is_erased || Some(product.dir) == self.tree {
             return false;

@@ -97,7 +97,8 @@ fn a_governor_erases_a_version_that_it_may_not_even_read() {
     admin.fails("weft dataset erase /try/d@2 --reason rehearsal", "its original in volume data");
     let plan = admin.json("weft dataset erase /data/d@2 --dry-run --json");
     let kinds: Vec<_> = plan["holders"].as_array().unwrap().iter().map(|each| each["kind"].clone()).collect();
-    assert_eq!(json!(kinds), json!(["snapshot", "pin", "clone", "version"]));
+    assert_eq!(json!(kinds), json!(["snapshot", "pin", "clone", "version", "version"]));
+    assert_eq!(plan["holders"][4]["name"], "/try/d@1");
     assert_eq!((&plan["affected"], &plan["aliases"]), (&json!(["/m@1", "/r@1"]), &json!(["gold", "latest"])));
 
     assert_eq!(maria.json("weft dataset erase /data/d@2 --reason 'request 7' --json")["affected"], plan["affected"]);
