@@ -51,6 +51,7 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
     let said = there.run(&format!("weft backup restore $REPO {older} 2>&1"));
     assert!(said.contains("erased: /v/loans@1") && said.contains("revoked: user bob"), "{said}");
 
+    assert!(there.run("weft audit --path /v/loans 2>&1").contains("this cluster was restored"));
     there.fails("weft cat /v/loans/1/rows", "erased");
     there.fails("weft user renew bob --out bob.renewed", "no such user");
     there.run("weft cat /v/loans/2/rows; weft user renew ann --out ann.renewed; weft fsck");

@@ -153,6 +153,11 @@ pub async fn search(fs: &Fs, filter: &Filter) -> Result<Findings> {
     if !standbys.sites.is_empty() {
         warnings.push(warnings::STANDBYS);
     }
+    if let Some(anchor) = selector.subject.as_ref().and_then(|subject| subject.anchor.as_ref())
+        && Box::pin(anchor.is_mirrored(fs)).await?
+    {
+        warnings.push(warnings::MIRRORED);
+    }
     if standbys.deferred >= RING_EVENTS {
         warnings.push(warnings::DEFERRED_FULL);
     }
@@ -250,6 +255,9 @@ impl Selector {
         let since_ms = self.since_ms(fs).await?;
         if events.iter().any(|(_, event)| event.time_ms >= since_ms && event.is_gap()) {
             self.doubts.warnings.insert(warnings::GAP);
+        }
+        if events.iter().any(|(_, event)| event.time_ms >= since_ms && event.resumes_from_copy()) {
+            self.doubts.warnings.insert(warnings::FROM_COPY);
         }
         events.retain(|(_, event)| is_since(event, since_ms) && self.filter.admits(event));
 

@@ -27,3 +27,7 @@ pub(super) const GAP: &str = "a node may have lost records in this time: \
 pub(super) const NODE_DOWN: &str = "a node is down, and may hold further records: search again when it is back";
 pub(super) const UNPLACED: &str = "some files of this volume were read after their directory was removed, and may \
     have been here: search the whole volume for `last known path` and #INODE";
+pub(super) const FROM_COPY: &str = "this cluster was restored, or has taken over in a failover: \
+    what happened at the original after the copy is recorded only there, and in its later backups";
+pub(super) const MIRRORED: &str =
+    "this volume is mirrored, and reads at another site are recorded only there: search each of those too";

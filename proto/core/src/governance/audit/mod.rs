@@ -98,6 +98,11 @@ impl Event {
         [action::GAP, action::DROPPED].contains(&self.action.as_str())
     }
 
+    /// Whether the trail went on from a copy here, which lacks the original's later records.
+    pub fn resumes_from_copy(&self) -> bool {
+        ["restore-started", "site-failed-over"].contains(&self.action.as_str())
+    }
+
     /// The record of `count` accesses like this one, anywhere in its volume, whose paths are not listed.
     #[must_use]
     pub fn for_further(self, count: u64) -> Event {

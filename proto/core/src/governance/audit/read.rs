@@ -126,7 +126,7 @@ pub(super) fn shown(
         let author = Author::read(view, caller)?;
         events.retain(|(position, event)| {
             // A gap concerns every tenant.
-            let tenant = if event.is_gap() { caller.tenant } else { event.tenant };
+            let tenant = if event.is_gap() || event.resumes_from_copy() { caller.tenant } else { event.tenant };
             governs(caller, tenant) || author.owns(*position, event)
         });
     }
