@@ -65,7 +65,7 @@ async fn change(fs: &Fs, args: &ShareArgs) -> Result<(), Failure> {
     output::line(format!("changed the ACLs of {} entries in {}", report.changed, report.path))
 }
 
-fn warn(warnings: &[String]) {
+pub(super) fn warn(warnings: &[String]) {
     for warning in warnings {
         output::warning(&Failure::new(warning.as_str()));
     }

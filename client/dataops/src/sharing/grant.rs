@@ -1,7 +1,7 @@
 //! Adds ACL entries to a tree.
 
 use weft_client::fs::Fs;
-use weft_client::{Attr, Cred, Kind};
+use weft_client::{Attr, Cred, Flags, Kind};
 use weft_core::access::{EXECUTE, Object, STICKY, WRITE, Who, verdict};
 
 use super::grantee::{Resolver, Subject};
@@ -52,6 +52,11 @@ impl Grant {
             if attr.kind == Kind::Symlink || is_registry {
                 continue;
             }
+            if self.changes_behind_mask(&node) {
+                left_out.add(format!("{}: its owner has made it private", node.shown()));
+                walk.note(node.store(fs, &|seen: &Attr| self.masked_acls(&node, seen)).await)?;
+                continue;
+            }
             if let Some(why) = self.exclusion(&node, &acls) {
                 left_out.add(format!("{}: {why}", node.shown()));
                 walk.skip(&node);
@@ -88,6 +93,30 @@ impl Grant {
         self.subjects.iter().fold(Acls::of(attr), |acls, subject| acls.grant(attr, subject.who, access, owner))
     }
 
+    /// Whether an entry stays private, but must have the present shares once its owner opens it: a repository, or any
+    /// other with a masked right to write that is ending.
+    fn changes_behind_mask(&self, node: &Node) -> bool {
+        let attr = &node.inode.found;
+        let is_same_tenant = node.inode.volume.info().tenant == self.top.inode.volume.info().tenant;
+        if attr.mode & 0o077 != 0 || ![0, attr.uid].contains(&self.caller) || !is_same_tenant {
+            return false;
+        }
+
+        let acl = Acls::of(attr).access.with_mode(0o770);
+        let would_write = self.subjects.iter().any(|subject| acl.effective(subject.who).unwrap_or(0) & WRITE != 0);
+        attr.flags().has(Flags::LEDGER) || would_write && self.access == Access::Read && !self.is_own(attr)
+    }
+
+    fn masked_acls(&self, node: &Node, attr: &Attr) -> Acls {
+        let unmasked = Attr { acl: attr.acl.clone().map(|acl| acl.with_mode(attr.mode | 0o070)), ..attr.clone() };
+        let Acls { access, default } = self.acls(node, &unmasked);
+        Acls { access: access.with_mode(attr.mode), default }
+    }
+
+    fn is_own(&self, attr: &Attr) -> bool {
+        attr.uid == self.caller || (self.caller == 0 && attr.uid == self.top.inode.found.uid)
+    }
+
     /// Warns of the users whose new entry hides the right of one of their groups to write.
     fn demoted(&self) -> Vec<String> {
         let acl = Acls::of(&self.top.inode.found).access;
@@ -114,8 +143,7 @@ impl Grant {
         if node.inode.volume.info().tenant != self.top.inode.volume.info().tenant {
             return Some("it is a volume of another tenant");
         }
-        let is_own = attr.uid == self.caller || (self.caller == 0 && attr.uid == self.top.inode.found.uid);
-        if is_own || *new == Acls::of(attr) {
+        if self.is_own(attr) || *new == Acls::of(attr) {
             return None;
         }
 

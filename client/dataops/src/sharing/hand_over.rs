@@ -10,7 +10,7 @@ use weft_client::fs::Fs;
 use weft_client::governance::{Change, TenantId};
 use weft_client::{Attr, Cred, Ino, Kind, SetAttr};
 use weft_core::access::principal::OWN_UIDS;
-use weft_core::access::{EXECUTE, Object, WRITE, Who, teams, verdict};
+use weft_core::access::{EXECUTE, Object, READ, WRITE, Who, teams, verdict};
 use weft_core::ids::VolumeId;
 
 use super::Access;
@@ -46,7 +46,8 @@ pub async fn hand_over(fs: &Fs, leaver: &str, successor: &str, paths: &[String],
 
     let new = Box::pin(find_live_user(fs, successor)).await?;
     let old = Box::pin(Leaver::find(fs, leaver, new.tenant)).await?;
-    let transfer = Transfer { fs, from: old.uid, to: own_uid(successor, &new)?, tenant: new.tenant, dry_run };
+    let transfer =
+        Transfer { fs, from: old.uid, to: own_uid(successor, &new)?, gids: &new.gids, tenant: new.tenant, dry_run };
     let mut tops = Vec::new();
     for path in paths {
         tops.push(Box::pin(Node::open(fs, path)).await?);
@@ -146,6 +147,8 @@ struct Transfer<'a> {
     fs: &'a Fs,
     from: u32,
     to: u32,
+    /// Of the successor's groups.
+    gids: &'a [u32],
     /// The successor's.
     tenant: TenantId,
     dry_run: bool,
@@ -157,7 +160,7 @@ impl Transfer<'_> {
         let fs = Box::pin(Fs::of_volume(self.fs.client().clone(), self.fs.cred().clone(), name)).await?;
         let top = Node { path: "/".into(), inode: fs.locate_fenced("/").await? };
 
-        let transfer = Transfer { fs: &fs, from: self.from, to: self.to, tenant: self.tenant, dry_run: self.dry_run };
+        let transfer = Transfer { fs: &fs, ..*self };
         let first = report.paths.len();
         let failures = Box::pin(transfer.tree(top, report, &mut BTreeSet::new())).await?;
         for path in &mut report.paths[first..] {
@@ -199,7 +202,11 @@ impl Transfer<'_> {
 
     fn acls(&self, attr: &Attr) -> Acls {
         let acls = Acls::of(attr).transfer(Who::User(self.from), Who::User(self.to));
-        if attr.uid == self.from && is_sealed(attr) && attr.kind != Kind::Symlink {
+
+        // An entry of the successor's own would outlast the membership.
+        let reads_as_member =
+            self.gids.iter().any(|gid| acls.access.effective(Who::Group(*gid)).unwrap_or(0) & READ != 0);
+        if attr.uid == self.from && is_sealed(attr) && attr.kind != Kind::Symlink && !reads_as_member {
             return acls.grant(attr, Who::User(self.to), Access::Read, self.to);
         }
         acls

@@ -1,4 +1,4 @@
-//! A *passage* is a group's search-only ACL entry in a closed directory of a team's volume, which leads to a share
+//! A *passage* is a search-only ACL entry in a closed directory of a team's volume, which leads to a share
 //! below it.
 
 use std::path::Path;
@@ -13,12 +13,11 @@ use super::tree::Node;
 use crate::error::{At, Error, Result, optional, visible};
 use crate::tracking::BY_NAME;
 
-/// Opens one, unless the caller may not, or it would expose other entries than the way to `shared`. A user gets none,
-/// because its entry would hide the rights of its groups.
+/// Opens one, unless the caller may not, or it would expose other entries than the way to `shared`.
 pub(super) async fn open(fs: &Fs, dir: &Path, shared: &Path, who: Who) -> Result<bool> {
     let node = Node { path: dir.into(), inode: fs.locate_fenced(dir).await? };
     let closes_new_entries = node.inode.found.default_acl.as_ref().is_some_and(|acl| acl.mode() & 0o007 == 0);
-    if !matches!(who, Who::Group(_)) || !closes_new_entries {
+    if !closes_new_entries {
         return Ok(false);
     }
 

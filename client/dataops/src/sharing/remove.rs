@@ -114,8 +114,9 @@ async fn open_ways(fs: &Fs, path: &str) -> Result<Vec<String>> {
 }
 
 async fn snapshot_warning(fs: &Fs, volume: &Volume) -> Result<Option<String>> {
+    let has_clones = !Box::pin(volume.relatives()).await?.is_empty();
     match Box::pin(volume.snapshots(fs.cred())).await.map_err(Error::from) {
-        Ok(snapshots) if snapshots.is_empty() => Ok(None),
+        Ok(snapshots) if snapshots.is_empty() && !has_clones => Ok(None),
         Err(error) if !error.is_denied() => Err(error),
         _ => Ok(Some(format!(
             "snapshots and clones of volume {} still grant the earlier access: delete them, or attach a policy",

@@ -50,7 +50,19 @@ impl Acls {
         Acls { access: self.access, default: Some(default) }
     }
 
-    pub(super) fn remove(self, who: Who) -> Acls {
+    pub(super) fn remove(mut self, who: Who) -> Acls {
+        // A reader of a directory that everyone may write to has only a default entry, and now needs its own.
+        if who == Who::Others
+            && self.access.effective(who).is_some_and(|rights| rights & WRITE != 0)
+            && let Some(default) = &self.default
+        {
+            for reader in default.users().map(Who::User).chain(default.groups().map(Who::Group)) {
+                if self.access.effective(reader).is_none() {
+                    self.access = self.access.with_entry(reader, default.effective(reader));
+                }
+            }
+        }
+
         self.map(|acl| match who {
             Who::Others => acl.with_entry(Who::Others, Some(0)).with_entry(Who::OwningGroup, Some(0)),
             _ if acl.effective(who).is_some() => acl.with_entry(who, None),

@@ -5,7 +5,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::in_group;
+use super::group_gids::GROUP_GIDS;
+use super::{EXECUTE, in_group};
 use crate::entry::Cred;
 use crate::limits::MAX_ACL;
 
@@ -165,7 +166,11 @@ impl Acl {
     /// The permissions in `mask` that the ACL does not grant to the caller, who must not be the owner.
     pub(super) fn missing(&self, cred: &Cred, owning_group: u32, mask: u8) -> u8 {
         let max = self.rights(Who::Mask).unwrap_or(7);
-        if let Some(rights) = self.rights(Who::User(cred.uid)) {
+        // A guest's passage must not hide the shares of a group that the user joins later.
+        let has_share = || self.groups().any(|gid| GROUP_GIDS.contains(&gid) && in_group(cred, gid));
+        if let Some(rights) = self.rights(Who::User(cred.uid))
+            && !(rights == EXECUTE && has_share())
+        {
             return mask & !(rights & max);
         }
         let mine = |who: &Who| match who {

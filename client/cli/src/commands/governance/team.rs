@@ -5,8 +5,8 @@ use weft_client::governance::TenantId;
 use weft_dataops::sharing::Grantee;
 use weft_dataops::team::{self, Team};
 
+use super::show;
 use super::tenant::allocate;
-use super::{show, warn};
 use crate::args::TeamCommand;
 use crate::failure::{Doing, Failure};
 use crate::output;
@@ -19,7 +19,7 @@ pub(crate) async fn run(fs: &Fs, command: TeamCommand, json: bool) -> Result<(),
 
     let team = team::init(fs, group, tenant.as_deref(), &readers).await.doing(format!("prepare team {group}"))?;
     allocate(fs.client(), TenantId(team.tenant)).await;
-    warn(&team.warnings);
+    crate::commands::share::warn(&team.warnings);
 
     let Team { models, datasets, experiments, streams, .. } = &team;
     let paths = [("models", models), ("datasets", datasets), ("experiments", experiments), ("streams", streams)];
