@@ -4,6 +4,7 @@ use bytes::Bytes;
 use weft_core::entry::Cred;
 use weft_core::governance::{GovernAnswer, GovernAsk, VolumeAsk};
 use weft_core::ids::TenantId;
+use weft_core::level::FeatureLevel;
 
 use crate::client::Client;
 use crate::error::Result;
@@ -37,6 +38,11 @@ pub struct IdNames {
 }
 
 impl Client {
+    /// Whether the cluster has users, and feature level 12. Administrators only.
+    async fn supports_shares(&self) -> Result<bool> {
+        Ok(self.is_authenticated() && FeatureLevel(self.ask_promotions(None).await?.level) >= FeatureLevel::REFERENCES)
+    }
+
     /// Looks up a user whose tenant the caller sees. Needs feature level 12.
     pub async fn user_ids(&self, name: &str) -> Result<Option<UserIds>> {
         match self.ask(GovernAsk::FindGrantee { name: name.into() }).await? {
@@ -65,9 +71,13 @@ impl Client {
 }
 
 impl Volume {
-    /// After this volume has replaced `former`, ends or reduces the shares that were ended or reduced there. Returns
-    /// whether there were any. Below feature level 12 there are no shares.
+    /// Ends or reduces the shares that were ended or reduced in `former`, which this volume replaces. Returns whether
+    /// there were any.
     pub async fn keep_unshared(&self, former: &Volume) -> Result<bool> {
+        if !self.client.supports_shares().await? {
+            return Ok(false);
+        }
+
         let users = self.client.governance().await?.users;
         let ranges = users.iter().filter(|user| user.uids.0.len() == 1).map(|user| user.uids.0[0]);
         let uids: Vec<u32> = ranges.filter(|(first, last)| first == last).map(|(uid, _)| uid).collect();
@@ -76,11 +86,8 @@ impl Volume {
         let mut has_changed = false;
         loop {
             let ask = VolumeAsk::KeepUnshared { former: former.id(), uids: uids.clone(), start };
-            let (list, next) = match self.ask(&Cred::root(), ask).await {
-                Ok(GovernAnswer::Inodes { list, next }) => (list, next),
-                Ok(_) => return Err(unexpected()),
-                Err(error) if is_too_new(&error) => return Ok(false),
-                Err(error) => return Err(error),
+            let GovernAnswer::Inodes { list, next } = self.ask(&Cred::root(), ask).await? else {
+                return Err(unexpected());
             };
 
             has_changed |= !list.is_empty();

@@ -28,6 +28,8 @@ pub struct Promotion {
     pub volume: Volume,
     /// The settings that have stayed with the names.
     pub settings: SwappedSettings,
+    /// Whether the volume has [lost shares](Volume::keep_unshared) before the swap.
+    pub has_lost_shares: bool,
 }
 
 /// The settings that the cluster has swapped, so that each name has those that it had.
@@ -226,7 +228,7 @@ impl Client {
         Ok(self.ask_promotions(None).await?.unfinished.into_iter().map(parse).collect())
     }
 
-    async fn ask_promotions(&self, finish: Option<VolumeId>) -> Result<pb::PromotionsReply> {
+    pub(crate) async fn ask_promotions(&self, finish: Option<VolumeId>) -> Result<pb::PromotionsReply> {
         let shared = &self.shared;
         shared.at_any_node(|addr, call| async move { shared.servers.promotions(&addr, call, finish).await }).await
     }
@@ -239,7 +241,13 @@ impl Client {
         scope: PromotionScope,
     ) -> BoxFuture<'a, Result<Promotion>> {
         Box::pin(async move {
-            let nested = self.carry_nested(id, name).await?;
+            // The cluster completes a swap whose client is killed, so the new contents must be ready before it.
+            let mut nested = None;
+            let mut has_lost_shares = false;
+            if let Some((former, promoted)) = self.volumes_to_swap(id, name).await? {
+                has_lost_shares = promoted.keep_unshared(&former).await?;
+                nested = Some(NestedVolumes::carry(former, promoted).await?);
+            }
 
             let shared = &self.shared;
             let promoted = shared.at_any_node(|addr, call| async move {
@@ -269,12 +277,12 @@ impl Client {
                     error => error,
                 })?;
             }
-            Ok(Promotion { volume: self.volume_by_id(id).await?, settings })
+            Ok(Promotion { volume: self.volume_by_id(id).await?, settings, has_lost_shares })
         })
     }
 
-    /// `None` if the volume has the name already, or the cluster is going to refuse the swap.
-    async fn carry_nested(&self, id: VolumeId, name: &str) -> Result<Option<NestedVolumes>> {
+    /// The replaced and the promoted one. `None` if that has the name already, or the cluster is going to refuse the swap.
+    async fn volumes_to_swap(&self, id: VolumeId, name: &str) -> Result<Option<(Volume, Volume)>> {
         self.refresh_map().await?;
         let former = self.volume(name).await?.unfenced();
         let promoted = self.volume_by_id(id).await?.unfenced();
@@ -283,7 +291,7 @@ impl Client {
         if former.id() == id || former.info.space != promoted.info.space || has_root {
             return Ok(None);
         }
-        NestedVolumes::carry(former, promoted).await.map(Some)
+        Ok(Some((former, promoted)))
     }
 
     /// The clone that an interrupted rollback has made, with its junction.

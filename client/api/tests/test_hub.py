@@ -440,6 +440,23 @@ def test_a_fetched_version_is_uploaded_again(api, repo, tmp_path):
     assert api.list_repo_files(other) == ["file"]
 
 
+def test_a_private_repository_stays_so_after_a_rollback_and_a_share(api, tmp_path):
+    weft("mkdir", "-p", "/models")
+    weft("volume", "create", owner := unique(), "--at", f"/models/{owner}")
+    weft("share", f"/models/{owner}", "--with", "g:ops", "--write")
+    weft("user", "add", owner, "--out", tmp_path / "credential")
+    api.create_repo(repo := f"{owner}/m")
+    weft("snapshot", "create", f"{owner}@s")
+    api.update_repo_settings(repo, private=True)
+    weft("snapshot", "rollback", f"{owner}@s", "--discard-releases", "--no-junction")
+    weft("share", f"/models/{owner}", "--with", "g:ops")
+    assert api.model_info(repo).private
+    assert "g:ops" not in weft("share", f"/models/{repo}")
+
+    api.update_repo_settings(repo, private=False)
+    assert json.loads(weft("share", f"/models/{repo}", "--json"))["shares"] == [{"with": "g:ops", "write": False}]
+
+
 def test_a_private_repository_is_private_in_an_empty_directory(api):
     repo = f"{unique()}/m"
     weft("mkdir", "-p", f"/models/{repo}")

@@ -12,6 +12,7 @@ use crate::error::Result;
 use crate::governance::{below, tenants};
 
 const ALIASES_UNKNOWN: &str = "protected aliases may have moved";
+const SHARES_LOST: &str = "shares that had been removed or reduced stay so";
 const QUOTAS_KEPT: &str = "the new contents exceed the previous quota, so they keep their own";
 
 /// A promotion or rollback that has taken effect.
@@ -74,7 +75,7 @@ async fn complete(fs: &Fs, promotion: Promotion, mut notes: Vec<String>) -> Resu
     // The next command may look a volume up by name, at any node.
     fs.client().wait_for_same_map().await?;
 
-    let unshared = Box::pin(keep_unshared(fs, &promotion.volume)).await;
+    let unshared = Box::pin(keep_unshared(fs, &promotion)).await;
     notes.extend(noted(&promotion, unshared, "shares that were removed may be back: check them with `weft share`")?);
 
     let refreshed = refresh_catalog(fs, &promotion.volume).await;
@@ -92,14 +93,13 @@ async fn replaced_by(client: &Client, volume: &Volume) -> Result<Option<Volume>>
     Ok(Some(client.volume(&promotion.kept).await?))
 }
 
-async fn keep_unshared(fs: &Fs, volume: &Volume) -> Result<Vec<String>> {
-    if fs.client().is_authenticated()
-        && let Some(former) = replaced_by(fs.client(), volume).await?
-        && volume.keep_unshared(&former).await?
-    {
-        return Ok(vec!["shares that had been removed or reduced stay so".into()]);
+/// A share may have been removed during the swap.
+async fn keep_unshared(fs: &Fs, promotion: &Promotion) -> Result<Vec<String>> {
+    let mut has_lost_shares = promotion.has_lost_shares;
+    if let Some(former) = replaced_by(fs.client(), &promotion.volume).await? {
+        has_lost_shares |= promotion.volume.keep_unshared(&former).await?;
     }
-    Ok(Vec::new())
+    Ok(if has_lost_shares { vec![SHARES_LOST.into()] } else { Vec::new() })
 }
 
 async fn moved_aliases(fs: &Fs, volume: &Volume) -> Result<Vec<String>> {

@@ -4,6 +4,7 @@
 //! restore can be repeated. The tree is built in place: a policy may govern its path, and no other.
 
 mod marks;
+mod shares;
 mod topics;
 
 use std::collections::BTreeMap;
@@ -66,6 +67,8 @@ pub struct Restored {
     pub unlinked: Vec<PathBuf>,
     /// The directories of releases that are missing or have changed, and were left out: a copy would not be sealed.
     pub releases: Vec<PathBuf>,
+    /// The files and directories that came back without a share, because it had been removed or reduced.
+    pub unshared: u64,
 }
 
 impl Fs {
@@ -189,6 +192,7 @@ impl Fs {
         };
         snapshots.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.epoch));
 
+        let mut has_symlink = false;
         'snapshots: for snapshot in snapshots {
             let then = live.at(&snapshot);
             let mut chain = vec![then.getattr(&self.cred, Ino::ROOT).await?];
@@ -200,6 +204,7 @@ impl Fs {
                         return Err(Refusal::Invalid { why: why.into() }.into());
                     }
                     Err(error) if matches!(error.refusal(), Some(Refusal::NoEntry | Refusal::NotDirectory { .. })) => {
+                        has_symlink |= chain[chain.len() - 1].kind == Kind::Symlink;
                         continue 'snapshots;
                     }
                     Err(error) => return Err(error),
@@ -209,6 +214,7 @@ impl Fs {
         }
 
         let why = match from {
+            _ if has_symlink => "it leads through a symlink: give the path of the link's target".into(),
             Some(name) => format!("snapshot {name} does not have it"),
             None => format!("no snapshot of volume {} has it", live.info().name),
         };
@@ -269,8 +275,9 @@ impl Job<'_> {
                 }
                 None => {
                     let marks = Box::pin(self.marks_of(source, Some(name))).await?;
-                    let ino = self.make_directory(source, parent, name, &marks).await?;
-                    made.push((source.clone(), ino));
+                    let source = Box::pin(self.without_ended_shares(source.clone())).await?;
+                    let ino = self.make_directory(&source, parent, name, &marks).await?;
+                    made.push((source, ino));
                     ino
                 }
             };
@@ -400,6 +407,7 @@ impl Job<'_> {
             return Ok(None);
         }
 
+        let source = Box::pin(self.without_ended_shares(source)).await?;
         if is_dir {
             let ino = self.make_directory(&source, parent, &name, &marks).await?;
             return Ok(Some(Dir { source, ino, path, is_new: true, marks: Marks::new() }));
@@ -561,23 +569,27 @@ impl Job<'_> {
         // First, because a new owner clears set-id bits and capabilities.
         let made = self.now.setattr(cred, ino, owner).await?;
 
-        // The directory's default ACL would open the copy to users who cannot read the original.
-        for (name, is_inherited) in [
-            ("system.posix_acl_access", made.acl.is_some() && source.acl.is_none()),
-            ("system.posix_acl_default", made.default_acl.is_some() && source.default_acl.is_none()),
-        ] {
-            if is_inherited {
-                self.now.remove_xattr(cred, ino, XattrName::parse(name)?).await?;
-            }
-        }
-
-        if source.xattr_list > 0 || source.acl.is_some() || source.default_acl.is_some() {
+        if source.xattr_list > 0 {
             for name in self.then.list_xattr(cred, source.ino).await? {
-                if is_root || name.starts_with(b"user.") || name.starts_with(b"system.") {
+                let is_allowed = is_root || name.starts_with(b"user.") || name.starts_with(b"system.");
+                if is_allowed && !name.starts_with(b"system.posix_acl_") {
                     let name = XattrName::parse(name)?;
                     let value = self.then.get_xattr(cred, source.ino, name.clone()).await?;
                     self.now.set_xattr(cred, ino, name, value, XattrMode::Set).await?;
                 }
+            }
+        }
+
+        for (name, wanted, inherited) in [
+            ("system.posix_acl_access", &source.acl, &made.acl),
+            ("system.posix_acl_default", &source.default_acl, &made.default_acl),
+        ] {
+            let name = XattrName::parse(name)?;
+            match wanted {
+                Some(acl) => self.now.set_xattr(cred, ino, name, acl.to_value(), XattrMode::Set).await?,
+                // The directory's default ACL would open the copy to users who cannot read the original.
+                None if inherited.is_some() => self.now.remove_xattr(cred, ino, name).await?,
+                None => {}
             }
         }
 

@@ -245,6 +245,7 @@ impl Request<'_> {
             VolumeAsk::ReadDocuments { dirs, document } => {
                 Box::pin(self.read_documents(group, cred, &dirs, &document)).await
             }
+            VolumeAsk::RestoredAcls { epoch, ino } => Box::pin(self.restored_acls(group, cred, epoch, ino)).await,
             VolumeAsk::KeepUnshared { former, uids, start } => {
                 Box::pin(self.keep_unshared(group, former, &uids, &start)).await
             }

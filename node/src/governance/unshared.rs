@@ -1,14 +1,14 @@
-//! Ends the [shares that a promotion has brought back](weft_core::access::unshared). The leader makes the changes as
-//! root, since a policy may deny the administrator.
+//! Keeps [ended shares](weft_core::access::ended_shares) out of promotions and restores.
 
 use bytes::Bytes;
 use futures::future::join_all;
-use weft_core::access::unshared;
-use weft_core::entry::Command;
+use weft_core::access::{ended_shares, unshared};
+use weft_core::entry::{Command, Cred};
 use weft_core::governance::{GovernAnswer, governs};
-use weft_core::ids::VolumeId;
+use weft_core::ids::{ClientId, Epoch, Ino, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::namespace::op::Op;
+use weft_core::namespace::query::Query;
 use weft_core::refusal::Refusal;
 
 use super::Request;
@@ -17,7 +17,23 @@ use crate::meta::Group;
 const CONCURRENCY: usize = 64;
 
 impl Request<'_> {
-    /// Handles one page. It is idempotent.
+    pub(super) async fn restored_acls(
+        &self,
+        group: &Group,
+        cred: &Cred,
+        epoch: Epoch,
+        ino: Ino,
+    ) -> Result<GovernAnswer, Refusal> {
+        // The caller must be able to see the inode's attributes.
+        let stat = Query::At { epoch, query: Box::new(Query::Getattr { ino }) };
+        group.read(|view| self.query(view, ClientId(0), cred, &stat)).await?.0?;
+
+        let (access, default) =
+            group.read_local(|view| ended_shares::restored_acls(view, self.volume, epoch, ino))??;
+        Ok(GovernAnswer::Acls { access, default })
+    }
+
+    /// Handles one page, as root, since a policy may deny the administrator. It is idempotent.
     pub(super) async fn keep_unshared(
         &self,
         group: &Group,
@@ -32,10 +48,7 @@ impl Request<'_> {
             return Err(Refusal::Denied);
         }
 
-        let (ops, next) = match group.query(|view| unshared::page(view, self.volume, former, uids, start)).await? {
-            Err(Refusal::Unsupported { .. }) if !self.has_shares => Default::default(),
-            page => page?,
-        };
+        let (ops, next) = group.query(|view| unshared::page(view, self.volume, former, uids, start)).await??;
 
         for some in ops.chunks(CONCURRENCY) {
             let propose = |op: &Op| group.propose(None, Command::Op { volume: self.volume, op: op.clone() });

@@ -148,7 +148,7 @@ pub(super) fn promotions<'a>(
         super::refresh(group, &leader.map)?;
         let map = leader.map();
         let unfinished = all.iter().filter_map(|promotion| describe(&map, &envelope, promotion)).collect();
-        Ok(pb::PromotionsReply { unfinished })
+        Ok(pb::PromotionsReply { unfinished, level: group.level()?.0 })
     })
 }
 

@@ -324,6 +324,28 @@ pub(crate) fn mirror_promotion(space: SpaceId) -> Bytes {
     Key::of(GUARDS).u64(space.0).u8(8).done()
 }
 
+/// The shares that have ended at an inode.
+pub(crate) fn ended_shares(space: SpaceId, inode: Birth) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(9).u64(inode.ino.0).u64(inode.time.secs as u64).u32(inode.time.nanos).done()
+}
+
+/// The name of an inode with [`ended_shares`], by a hash of its path or its directory's.
+pub(crate) fn unshared_entry(space: SpaceId, dir: u64, inode: Birth) -> Bytes {
+    Key::of(GUARDS)
+        .u64(space.0)
+        .u8(10)
+        .u64(dir)
+        .u64(inode.ino.0)
+        .u64(inode.time.secs as u64)
+        .u32(inode.time.nanos)
+        .done()
+}
+
+/// All with one hash.
+pub(crate) fn unshared_entries(space: SpaceId, dir: u64) -> KeyRange {
+    prefixed(&Key::of(GUARDS).u64(space.0).u8(10).u64(dir).done())
+}
+
 /// The quota that the write leases of a volume have reserved.
 pub(crate) fn reserved(volume: VolumeId) -> Bytes {
     Key::of(RESERVED).u64(volume.0).done()

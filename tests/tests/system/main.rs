@@ -13,6 +13,7 @@ mod delta_lake;
 mod disk_cache;
 mod disk_failure;
 mod edge;
+mod ended_shares;
 mod first_steps;
 mod flood;
 mod fsck;

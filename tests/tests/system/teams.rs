@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use weft_tests::tools::python_requirements;
-use weft_tests::{Cluster, free_port};
+use weft_tests::{Cluster, Shell, free_port};
 
 use crate::compat::interface::provider::Provider;
 
@@ -162,42 +162,51 @@ fn outsiders_and_former_members_get_only_what_is_shared_with_them() {
     assert_eq!(ben.json("weft share /models/m --json")["owner"], "ben");
 }
 
+/// Adds a user, and returns its shell.
+pub(crate) fn user(admin: &Shell, name: &str, options: &str) -> Shell {
+    admin.run(&format!("weft user add {name} {options} --out {name}"));
+    admin.clone().with("WEFT_CREDENTIAL", name)
+}
+
 #[test]
 #[ignore = "system tier: needs root, which acts as each user's own uid"]
-fn a_rollback_brings_back_no_share() {
+fn a_users_own_entries_neither_hide_nor_outlast_a_membership() {
     let cluster = Cluster::start_secure(1);
     let admin = cluster.shell();
-    let user = |name: &str, group: &str| {
-        admin.run(&format!("weft user add {name} --group {group} --out {name}"));
-        admin.clone().with("WEFT_CREDENTIAL", name)
-    };
-    let [ada, olga, otto] =
-        [("ada", "risk"), ("olga", "ops"), ("otto", "audit")].map(|(name, group)| user(name, group));
-    admin.run(
-        "echo 1 >f; weft team init risk --readers g:audit; weft mkdir -p /datasets/raw/gone /datasets/pii
-        weft put f /datasets/raw/gone/f; weft share /datasets/raw --with g:ops --write; weft snapshot create datasets@s
-        weft rm -r /datasets/raw/gone; weft share /datasets/raw --with g:ops; weft share /datasets --with g:audit --remove
-        weft policy create pii --read g:risk --write g:risk; weft policy attach pii /datasets/pii",
+    admin.run("echo 1 >f; weft team init risk");
+    let guest = user(&admin, "guest", "");
+    user(&admin, "ada", "--group risk").run(
+        "weft model publish f /models/m; weft model publish f /models/open; weft share /models/open --with u:guest",
     );
+    guest.run("weft cat /models/open/1/f");
+    guest.fails("weft ls /models", "permission denied");
 
-    // The second time, the replaced volume is a clone itself.
-    for _ in 0..2 {
-        assert!(admin.run("weft snapshot rollback datasets@s 2>&1").contains("removed or reduced stay so"));
-        otto.fails("weft cat /datasets/raw/gone/f", "permission denied");
-        olga.run("weft cat /datasets/raw/gone/f");
-        olga.fails("weft mkdir /datasets/raw/gone/new", "permission denied");
-        ada.run("weft mkdir /datasets/raw/gone/new");
+    admin.run("weft user set guest --group risk; weft user hand-over ada --to guest /models/m");
+    guest.run("weft ls /models; weft model publish f /models/new");
+
+    admin.run("weft user set guest --group ops");
+    guest.fails("weft cat /models/m/1/f", "permission denied");
+}
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn a_governor_without_a_share_erases_and_learns_what_remains() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell().with("RUN", format!("/experiments/0/runs/{:032}", 1));
+    admin.run(
+        "echo 1 >f; echo 2 >g; weft team init risk; weft put f /datasets/raw; weft mkdir -p $RUN/artifacts
+        weft put g $RUN/artifacts/g; weft model publish weft:$RUN/artifacts /models/m --input /datasets/raw
+        for n in 1 2; do weft dataset publish f /datasets/d; done
+        weft snapshot create datasets@night; weft restore /datasets/d/1 --to /datasets/old",
+    );
+    let maria = user(&admin, "maria", "--role governance");
+
+    assert!(admin.run("weft snapshot list datasets").contains("pin-"));
+    maria.run("weft model erase /models/m@1 --reason request");
+    assert!(!admin.run("weft snapshot list datasets").contains("pin-"));
+
+    let said = maria.run("weft dataset erase /datasets/d@1 --dry-run 2>&1");
+    for holder in ["datasets@night", "/datasets/d@2", "/datasets/old"] {
+        assert!(said.contains(holder), "{said}");
     }
-
-    admin.run(
-        "weft snapshot create datasets@t; weft volume clone datasets@t next; weft mkdir /next/raw/new
-        weft put f /next/raw/new/f; weft share /datasets/raw --with g:ops --remove; weft share /datasets/raw --with u:ada
-        weft volume promote next; weft mkdir /datasets/raw/open
-        weft share /datasets/raw/open --with g:ops",
-    );
-    olga.fails("weft cat /datasets/raw/new/f", "permission denied");
-    ada.fails("weft mkdir /datasets/raw/new/own", "permission denied");
-
-    admin.run("weft snapshot create models@s; weft volume clone models@s flat; weft volume flatten flat");
-    assert!(admin.run("weft volume promote flat --as models 2>&1").contains("may be back"));
 }

@@ -50,6 +50,9 @@ pub(super) async fn restore(to: &ConnectArgs, args: RestoreArgs) -> Result<(), F
         "a guarded volume has no links between directories",
     );
     warn(&restored.releases, "directories of releases, which were left out", "--to PATH restores them as plain files");
+    if restored.unshared > 0 {
+        output::note("shares that had been removed or reduced stay so");
+    }
 
     let target = args.to.as_ref().unwrap_or(&args.path);
     let text = match restored.files + restored.directories {

@@ -8,7 +8,8 @@ use futures::{FutureExt, TryStreamExt};
 use weft_client::fs::Fs;
 use weft_client::{Attr, Refusal, SetAttr, XattrMode, XattrName};
 use weft_core::access::group_gids::GROUP_GIDS;
-use weft_core::access::{Acl, Who};
+use weft_core::access::unshared::PRIVATE_XATTR;
+use weft_core::access::{Acl, Who, owns};
 
 use super::Releases;
 use super::ledger::{Ledger, user_name};
@@ -17,9 +18,6 @@ use crate::dir::Dir;
 use crate::error::{At, Error, Result, optional};
 use crate::path::split;
 use crate::task::detached;
-
-/// Holds the former mode in three octal digits, or `1` if the path was created as private.
-const MARK: &str = "user.weft.private";
 
 /// Whether the catalog may describe a version.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,7 +54,7 @@ async fn hide(ledger: Ledger) -> Result<()> {
         let dir = Dir::open(fs, path).await?;
         // This comes first, since any writer could set the mark.
         close(&dir, dir.attr.acl.as_ref(), &user_name(fs).await?).await?;
-        set(&dir, MARK, format!("{:03o}", dir.attr.mode & 0o777).into()).await?;
+        set(&dir, PRIVATE_XATTR, format!("{:03o}", dir.attr.mode & 0o777).into()).await?;
     }
     optional(Catalog::new(fs.clone()).remove(path).await).map(drop)
 }
@@ -64,7 +62,7 @@ async fn hide(ledger: Ledger) -> Result<()> {
 async fn reveal(ledger: Ledger) -> Result<()> {
     let Ledger { fs, path, volume, ino, .. } = &ledger;
     let dir = Dir::open(fs, path).await?;
-    let mark = match volume.get_xattr(fs.cred(), *ino, xattr(MARK)).await {
+    let mark = match volume.get_xattr(fs.cred(), *ino, xattr(PRIVATE_XATTR)).await {
         Err(weft_client::Error::Refused(Refusal::NoXattr)) if dir.attr.mode & 0o077 != 0 => return Ok(()),
         Err(weft_client::Error::Refused(Refusal::NoXattr)) => Bytes::new(),
         mark => mark.at(path)?,
@@ -78,7 +76,7 @@ async fn reveal(ledger: Ledger) -> Result<()> {
         }
     }
 
-    match volume.remove_xattr(fs.cred(), *ino, xattr(MARK)).await {
+    match volume.remove_xattr(fs.cred(), *ino, xattr(PRIVATE_XATTR)).await {
         Err(weft_client::Error::Refused(Refusal::NoXattr)) => Ok(()),
         removed => removed.at(path),
     }
@@ -103,17 +101,34 @@ fn reopened(attr: &Attr, mark: &[u8]) -> Acl {
     acl.with_mode(mode)
 }
 
-/// Admits the owner and, unless the parent directory has the user's name, the groups of `shared`.
+/// Admits the owner and, unless the parent directory has a user's name, the groups of `shared`.
 async fn close(dir: &Dir, shared: Option<&Acl>, user: &str) -> Result<()> {
-    let is_personal = split(split(&dir.path).0.trim_end_matches('/')).1 == user;
-    match shared {
-        Some(shared) if !is_personal => set_access(dir, &for_groups(shared)).await,
+    let namespace = split(split(&dir.path).0.trim_end_matches('/')).1;
+    let groups = shared.map(for_groups).filter(|acl| !acl.is_mode() && namespace != user);
+    match groups {
+        Some(acl) if !is_user(&dir.fs, namespace).await? => set_access(dir, &acl).await,
         _ => set_access(dir, &Acl::from_mode(0o700)).await,
     }
 }
 
+/// A leaver counts too.
+async fn is_user(fs: &Fs, name: &str) -> Result<bool> {
+    Ok(fs.client().is_authenticated() && Box::pin(fs.client().user_ids(name)).await?.is_some())
+}
+
 /// A minimal ACL is set as a mode, which masks the directory's named entries and keeps them.
 async fn set_access(dir: &Dir, acl: &Acl) -> Result<()> {
+    // No rollback undoes a swap. Below feature level 12 there is none.
+    let seen = dir.volume.getattr(dir.fs.cred(), dir.attr.ino).await.at(&dir.path)?;
+    if dir.fs.client().is_authenticated() && owns(&dir.fs.client().effective_cred(dir.fs.cred())?, seen.uid) {
+        let masked = seen.acl.clone().filter(|_| acl.is_mode()).map(|old| old.with_mode(acl.mode()));
+        let swap = dir.volume.swap_acl(dir.fs.cred(), &seen, Bytes::new(), false, masked.as_ref().unwrap_or(acl));
+        match Box::pin(swap).await {
+            Err(weft_client::Error::Refused(Refusal::UpgradeRequired { .. } | Refusal::Invalid { .. })) => {}
+            swapped => return swapped.at(&dir.path),
+        }
+    }
+
     if !acl.is_mode() {
         return set(dir, "system.posix_acl_access", acl.to_value()).await;
     }
@@ -130,7 +145,7 @@ fn is_private<'a>(fs: &'a Fs, path: &'a str) -> BoxFuture<'a, Result<bool>> {
             return Ok(is_closed);
         }
 
-        match dir.volume.get_xattr(fs.cred(), dir.found.ino, xattr(MARK)).await {
+        match dir.volume.get_xattr(fs.cred(), dir.found.ino, xattr(PRIVATE_XATTR)).await {
             Err(weft_client::Error::Refused(Refusal::NoXattr)) => Ok(false),
             mark => mark.map(|_| true).at(path),
         }
@@ -144,7 +159,7 @@ pub(super) async fn make_private(parent: &Dir, name: &str, user: &str) -> Result
     let is_own = dir.attr.uid == fs.client().effective_cred(fs.cred())?.uid;
 
     if is_own && fs.read_dir(&dir.path).await?.try_next().await?.is_none() {
-        set(&dir, MARK, Bytes::from_static(b"1")).await?;
+        set(&dir, PRIVATE_XATTR, Bytes::from_static(b"1")).await?;
         close(&dir, parent.attr.default_acl.as_ref(), user).await?;
     }
 

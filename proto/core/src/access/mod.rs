@@ -11,6 +11,7 @@ pub use acl::{Acl, Who};
 pub mod capability;
 pub mod delegation;
 pub mod door;
+pub mod ended_shares;
 pub mod group_gids;
 pub mod guard;
 pub mod principal;

@@ -20,7 +20,6 @@ use super::record::OptionalFields;
 use super::tests::Rng;
 use super::wire::Code;
 use super::{decode, encode, encode_born, encode_gone};
-use crate::access::Acl;
 use crate::access::capability::Capability;
 use crate::access::guard::WriteRights;
 use crate::access::guard::{
@@ -28,6 +27,7 @@ use crate::access::guard::{
     SourceCopies, Tombstone, VersionPath, VersionTrace,
 };
 use crate::access::principal::Principal;
+use crate::access::{Acl, Who};
 use crate::entry::{Caller, Command, Cred, Entry};
 use crate::governance::Governing;
 use crate::governance::audit::{AuditArchive, Event, RingDates, RingIndex};
@@ -170,7 +170,7 @@ fn formats() -> Vec<Format> {
         Comment FailedAttempt WriteRights
         GovernAnswer GovernAsk Grant Group Guard Head HeldLeases Hello Holder ImageAsk ImagePage ImagePart ImageReply
         ImageStep Import Inode Inspection Intake Invitation KeptPath KeyCommand KeyTerms Kind Labels Layout LazyMirror
-        MarkedView Patch Withdrawal LossMarks MirrorPromotion SmallDirectory
+        MarkedView Patch Withdrawal LossMarks MirrorPromotion SmallDirectory Who
         LazyStatus Lease LeaseInvalidation Located Location Locator LocatorStep Lock LockKind LockSet Locks MemberState
         Membership MirrorDestination MirrorFailure MirrorOp MirrorPolicy MirrorRequest MirrorResponse MirrorState
         MirrorStep Move Name Nameless NewGroup Node NodeJoin NodeStatus NumberSkip Offer Offered Op OptionalFields
@@ -238,7 +238,8 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))
         site_directory_name() site_invitation(7) site_taken_policy("name") site_kept(SiteId(7), "name")
         site_uncovered("name") site_deferred_searches("name") site_doubts("name") site_unindexed_results()
-        mirror_promotion(space)
+        unshared_entry(space, 7, Birth { ino, time: Timestamp { secs: 7, nanos: 8 } })
+        mirror_promotion(space) ended_shares(space, Birth { ino, time: Timestamp { secs: 7, nanos: 8 } })
         site_removed() site_key_terms(7) site_account(tenant, "issuer", "subject") unneeded(space, chunk)
         site_secret_holders(user)
         fence(volume) site_promotion(volume) site_slot_swap(space, 7) snapshot_hold(volume, epoch, &[7])

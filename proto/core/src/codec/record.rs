@@ -3,13 +3,14 @@
 use bytes::Bytes;
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
-use crate::access::Acl;
+use crate::access::{Acl, Who};
 use crate::ids::Epoch;
 use crate::namespace::clone::Origin;
 use crate::namespace::inode::Dirent;
 use crate::record::{ChunkRef, Head, HeldLeases, Holder, Lease, Locks, Nameless, Session, StoredReply};
 
 code_struct!(Nameless { below, inodes, bytes });
+code_enum!(Who { 1 => Owner, 2 => User(uid), 3 => OwningGroup, 4 => Group(gid), 5 => Mask, 6 => Others });
 
 /// The fields of [`Head`] that most volumes leave at their defaults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

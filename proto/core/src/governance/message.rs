@@ -12,6 +12,7 @@ use super::proposals::Proposal;
 use super::protection::Protection;
 use super::requests::AccessRequest;
 use super::{Change, Expr, Rules};
+use crate::access::Acl;
 use crate::access::guard::{
     CopySearch, DirLookup, ErasedPage, FoundVersion, Junctions, LiftAsk, Product, RunCopies, SourceCopies, VersionPath,
     VersionTrace,
@@ -163,6 +164,8 @@ pub enum VolumeAsk {
     /// `Inodes`: those that one [page](crate::access::unshared::page) has changed. Administrators only; needs feature
     /// level 12.
     KeepUnshared { former: VolumeId, uids: Vec<u32>, start: Bytes },
+    /// `Acls`: [those for a copy](crate::access::ended_shares::restored_acls) of an inode in a snapshot.
+    RestoredAcls { epoch: Epoch, ino: Ino },
     /// `VersionOfFile`, or a refusal if the file is erased. `version` is from an earlier answer; without it, a sealed file
     /// whose directory is gone counts as erased if anything in its space is. It needs no permission.
     CheckOpenFile { epoch: Option<Epoch>, file: Birth, is_sealed: bool, version: Option<Birth> },
@@ -334,6 +337,8 @@ pub enum GovernAnswer {
     Unindexed(u64),
     /// `None` for a directory that needs the usual queries.
     Documents(Vec<Option<SmallDirectory>>),
+    /// Of one inode.
+    Acls { access: Acl, default: Option<Acl> },
     /// See [`super::uncovered::list`].
     Uncovered(Vec<(String, u64)>),
     /// See [`crate::access::guard::Judge::namesakes`].

@@ -2,7 +2,8 @@
 //!
 //! Beside the inode's owner, two kinds of users change its named entries, and pass on only rights that they have:
 //! - the owner of a directory above it;
-//! - a member of a group that may write to it or to a directory above it, but only the entries of reading groups.
+//! - a member of a group that may write to it or to a directory above it, but only passages and the entries of reading
+//!   groups.
 
 use bytes::Bytes;
 
@@ -67,6 +68,10 @@ pub(super) fn swap(
         }
     }
 
+    if !is_default {
+        access::ended_shares::record(tx, ino, entry, &before, &new)?;
+    }
+
     after.ctime = tx.now;
     tx.put_inode(ino, &after);
     Ok(Outcome::Done)
@@ -96,7 +101,9 @@ fn may_share(tx: &Tx<'_>, ino: Ino, inode: &Inode, old: &Acl, new: &Acl) -> Resu
             return Ok(false);
         }
 
-        is_for_members &= matches!(who, Who::Group(_)) && (had | gets) & !members_limit == 0;
+        // A user's entry without rights excludes that user, so members neither add nor remove one.
+        let is_passage = [old, new].iter().all(|acl| matches!(acl.effective(who), None | Some(EXECUTE)));
+        is_for_members &= (matches!(who, Who::Group(_)) || is_passage) && (had | gets) & !members_limit == 0;
         expected = expected.with_entry(who, new.effective(who));
     }
     if expected != *new {

@@ -1,0 +1,220 @@
+//! The shares that were removed or reduced, which no older state of an inode may bring back.
+//!
+//! Invariants:
+//! - A record belongs to a space and an inode's [`Birth`], so it outlasts a deletion, a rollback and flattening.
+//! - It covers the tree below its inode. Only `SwapAcl` writes one, so a plain `setfacl` or `chmod` is rolled back.
+//! - For an inode that still exists, it merely names the entries, and the present ACL has their limits.
+//! - An inode that is gone also follows the records of those that took its path later, such as a restored copy.
+
+mod store;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(crate) use self::store::record;
+use super::group_gids::GROUP_GIDS;
+use super::guard::{seen, split};
+use super::principal::OWN_UIDS;
+use super::{Acl, EXECUTE, READ, WRITE, Who};
+use crate::governance::hints::Birth;
+use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
+use crate::keys;
+use crate::namespace::fail::Fail;
+use crate::namespace::inode::{Inode, Kind};
+use crate::namespace::layers::Layers;
+use crate::namespace::records;
+use crate::refusal::Refusal;
+use crate::view::{View, ViewError};
+
+/// Bounds a walk to the root.
+const MAX_DEPTH: usize = 4096;
+
+/// The most rights of each entry.
+type Limits = BTreeMap<Who, u8>;
+/// An access ACL, and a default ACL.
+type Acls = (Acl, Option<Acl>);
+
+/// The ACLs that a copy of a snapshot's inode may get in the live volume.
+///
+/// # Errors
+/// The store failed.
+pub fn restored_acls(
+    view: &dyn View,
+    volume: VolumeId,
+    epoch: Epoch,
+    ino: Ino,
+) -> Result<Result<Acls, Refusal>, ViewError> {
+    split(Present::of(view, volume, &[]).and_then(|present| present.limit(volume, Some(epoch), ino)))
+}
+
+/// The volume whose shares are in force.
+pub(super) struct Present<'a> {
+    view: &'a dyn View,
+    layers: Layers<'a>,
+    volume: VolumeId,
+    space: SpaceId,
+    /// A mirror gets no records from its source, so any share may have ended.
+    was_mirror: bool,
+    /// If not, no younger volume has ever been in its place, and their records are only their own.
+    was_swapped: bool,
+    /// Those of the cluster's users.
+    uids: &'a [u32],
+}
+
+impl<'a> Present<'a> {
+    pub(super) fn of(view: &'a dyn View, volume: VolumeId, uids: &'a [u32]) -> Result<Present<'a>, Fail> {
+        let space = records::head(view, volume)?.space;
+        let was_mirror = view.get(&keys::mirror_promotion(space))?.is_some();
+        let was_swapped = view.get(&keys::fence(volume))?.is_some();
+        Ok(Present { view, layers: seen(view, volume, None)?, volume, space, was_mirror, was_swapped, uids })
+    }
+
+    /// The ACLs of an inode in another volume or snapshot of the space, without the shares that have ended.
+    pub(super) fn limit(&self, volume: VolumeId, epoch: Option<Epoch>, ino: Ino) -> Result<Acls, Fail> {
+        let theirs = chain(&seen(self.view, volume, epoch)?, volume, ino)?;
+        let (_, inode) = &theirs[0];
+        let (depth, ours) = self.nearest(&theirs)?;
+        let (_, anchor) = &ours[0];
+
+        // The inodes below the anchor are absent here, so only their records tell their limits.
+        let mut recorded = Limits::new();
+        let mut ended = self.unrecorded(inode, anchor, depth);
+        for (nth, (birth, each)) in theirs.iter().chain(&ours).enumerate() {
+            let mut limits = self.recorded(*birth)?;
+            if nth < depth {
+                // Only within one volume do the numbers tell that a namesake came earlier.
+                let namesakes = store::namesakes(self.view, volume, epoch, birth.ino, each)?;
+                for later in namesakes.into_iter().filter(|other| other.ino > birth.ino || volume != self.volume) {
+                    limits.extend(self.recorded(later)?);
+                }
+            }
+
+            for (who, limit) in limits {
+                match nth {
+                    1.. if !is_named(who) => {}
+                    _ if nth < depth => narrow(&mut recorded, who, limit),
+                    _ => _ = ended.insert(who),
+                }
+            }
+        }
+
+        let limits_under = |bound: &Acl| {
+            let mut limits = recorded.clone();
+            ended.iter().for_each(|who| narrow(&mut limits, *who, rights_of(bound, *who)));
+            limits
+        };
+        let own = access_acl(anchor);
+        let inherited = anchor.default_acl.as_ref().unwrap_or(&own);
+        let default = inode.default_acl.clone().map(|acl| limited(acl, inode.kind, &limits_under(inherited)));
+
+        let limits = limits_under(if depth == 0 { &own } else { inherited });
+        let mut access = limited(access_acl(inode), inode.kind, &limits);
+        if limits.get(&Who::Mask) == Some(&0) {
+            let mode = access.mode() & !0o070;
+            access = access.with_mode(mode);
+        }
+        Ok((access, default))
+    }
+
+    /// This volume's own limit for an entry replaces those of other volumes.
+    fn recorded(&self, inode: Birth) -> Result<Vec<(Who, u8)>, ViewError> {
+        let record = store::read(self.view, self.space, inode)?;
+        let mut limits = Vec::new();
+        for (&(who, volume), limit) in &record {
+            if self.was_swapped || volume <= self.volume {
+                limits.push((who, *record.get(&(who, self.volume)).unwrap_or(limit)));
+            }
+        }
+        Ok(limits)
+    }
+
+    /// The position of the first of these inodes that exists here, and its chain here.
+    fn nearest(&self, theirs: &[(Birth, Inode)]) -> Result<(usize, Vec<(Birth, Inode)>), Fail> {
+        for (depth, (birth, _)) in theirs.iter().enumerate() {
+            let ours = records::inode_if(&self.layers, self.volume, birth.ino)?;
+            if ours.is_some_and(|ours| ours.btime == birth.time && ours.nlink > 0) {
+                return Ok((depth, chain(&self.layers, self.volume, birth.ino)?));
+            }
+        }
+        Ok((theirs.len(), chain(&self.layers, self.volume, Ino::ROOT)?))
+    }
+
+    /// The entries that may have ended at a mirror's source.
+    fn unrecorded(&self, inode: &Inode, anchor: &Inode, depth: usize) -> BTreeSet<Who> {
+        if !self.was_mirror {
+            return BTreeSet::new();
+        }
+
+        let mut shares = BTreeSet::new();
+        for acl in inode.acl.iter().chain(&anchor.acl) {
+            shares.extend(acl.groups().filter(|gid| GROUP_GIDS.contains(gid)).map(Who::Group));
+            shares.extend(acl.users().filter(|uid| OWN_UIDS.contains(uid) || self.uids.contains(uid)).map(Who::User));
+        }
+        if depth == 0 && !shares.is_empty() && inode.kind == Kind::Directory {
+            shares.extend([Who::Others, Who::OwningGroup, Who::Mask]);
+        }
+        shares
+    }
+}
+
+pub(super) fn access_acl(inode: &Inode) -> Acl {
+    inode.acl.clone().unwrap_or_else(|| Acl::from_mode(inode.mode))
+}
+
+/// An inode, and its ancestors as far as they exist.
+fn chain(view: &dyn View, volume: VolumeId, mut ino: Ino) -> Result<Vec<(Birth, Inode)>, Fail> {
+    let mut chain = Vec::new();
+    let mut next = Some(records::inode(view, volume, ino)?);
+    while let Some(inode) = next.take() {
+        let birth = Birth { ino, time: inode.btime };
+        if ino != Ino::ROOT && chain.len() < MAX_DEPTH {
+            ino = inode.parent;
+            next = records::inode_if(view, volume, ino)?;
+        }
+        chain.push((birth, inode));
+    }
+    Ok(chain)
+}
+
+/// An empty mask makes an inode private, and is a limit of its own. The entries then keep their rights for later.
+fn rights_of(acl: &Acl, who: Who) -> u8 {
+    match (who, acl.rights(Who::Mask)) {
+        (Who::Mask, None) => acl.rights(Who::OwningGroup),
+        (_, Some(0)) => acl.rights(who),
+        _ => acl.effective(who),
+    }
+    .unwrap_or(0)
+}
+
+fn narrow(limits: &mut Limits, who: Who, limit: u8) {
+    *limits.entry(who).or_insert(limit) &= limit;
+}
+
+fn is_named(who: Who) -> bool {
+    matches!(who, Who::User(_) | Who::Group(_))
+}
+
+/// Whether a user's new entry with these rights hides the right of a group to write.
+fn demotes(acl: &Acl, who: Who, rights: u8) -> bool {
+    let has_writers = acl.groups().any(|gid| acl.effective(Who::Group(gid)).unwrap_or(0) & WRITE != 0);
+    matches!(who, Who::User(_)) && rights & (READ | WRITE) == READ && has_writers
+}
+
+fn limited(mut acl: Acl, kind: Kind, limits: &Limits) -> Acl {
+    for (&who, &limit) in limits {
+        // A reader can run a copy of a file.
+        let limit = if limit & READ == 0 { limit } else { limit | EXECUTE };
+        match acl.rights(who) {
+            _ if who == Who::Mask => {}
+            // A masked right counts too, since `chmod` would bring it back.
+            Some(rights) if rights & !limit != 0 => {
+                let kept = acl.effective(who).unwrap_or(0) & limit;
+                acl = acl.with_entry(who, (kept != 0).then_some(kept));
+            }
+            None if demotes(&acl, who, limit) => {
+                acl = acl.with_entry(who, Some(if kind == Kind::Directory { limit } else { READ }));
+            }
+            _ => {}
+        }
+    }
+    acl
+}

@@ -1,0 +1,127 @@
+//! Writes and reads the records of ended shares.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{access_acl, chain, demotes, is_named, rights_of};
+use crate::access::guard::{Target, path_of, seen};
+use crate::access::{Acl, EXECUTE, READ, WRITE, Who};
+use crate::governance::hints::Birth;
+use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
+use crate::name::Name;
+use crate::namespace::fail::Fail;
+use crate::namespace::inode::{Dirent, Inode, Kind};
+use crate::namespace::tx::Tx;
+use crate::namespace::{names, records};
+use crate::view::{View, ViewError};
+use crate::{codec, keys};
+
+/// The most entries that one lookup by path reads.
+const MAX_BUCKET: usize = 1024;
+
+/// The last rights of each entry that has ever lost some, by the volume in which they were set.
+pub(super) type Record = BTreeMap<(Who, VolumeId), u8>;
+
+/// Records a change of an access ACL, unless the record of a directory above covers it. `entry` is the inode's name, or empty.
+pub(crate) fn record(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, new: &Acl) -> Result<(), Fail> {
+    // Without a snapshot, no older state exists.
+    if tx.head.epoch.0 <= 1 {
+        return Ok(());
+    }
+
+    let space = tx.head.space;
+    let birth = Birth { ino, time: before.btime };
+    let mut record = read(&tx.out, space, birth)?;
+    let mut entries: Vec<Who> = record.keys().map(|(who, _)| *who).collect();
+    for (who, rights) in lost_rights(&access_acl(before), new) {
+        if !is_named(who) || !has_ended_above(tx, ino, who, rights)? {
+            entries.push(who);
+        }
+    }
+    if entries.is_empty() {
+        return Ok(());
+    }
+
+    record.extend(entries.into_iter().map(|who| ((who, tx.volume), rights_of(new, who))));
+    tx.out.put(keys::ended_shares(space, birth), codec::encode(&Vec::from_iter(record)));
+
+    let indexed = names::name_of(&tx.out, tx.volume, before.parent, ino)?;
+    if let Some(name) = indexed.or(Name::parse(entry.clone()).ok()) {
+        let bucket = bucket(tx.group, tx.volume, None, ino, before)?;
+        tx.out.put(keys::unshared_entry(space, bucket, birth), codec::encode(&(name, birth)));
+    }
+    Ok(())
+}
+
+pub(super) fn read(view: &dyn View, space: SpaceId, inode: Birth) -> Result<Record, ViewError> {
+    let stored: Option<Vec<((Who, VolumeId), u8)>> = records::get(view, &keys::ended_shares(space, inode))?;
+    Ok(stored.into_iter().flatten().collect())
+}
+
+/// The inodes that got a record while they had the path of this one. In doubt, all files of its directory count.
+pub(super) fn namesakes(
+    view: &dyn View,
+    volume: VolumeId,
+    epoch: Option<Epoch>,
+    ino: Ino,
+    inode: &Inode,
+) -> Result<Vec<Birth>, Fail> {
+    let range = keys::unshared_entries(records::head(view, volume)?.space, bucket(view, volume, epoch, ino, inode)?);
+    let mut entries: Vec<(Name, Birth)> = Vec::new();
+    records::scan(view, range, |key, value| {
+        entries.push(codec::decode(value).map_err(|err| records::damaged(key, &err))?);
+        Ok(if entries.len() < MAX_BUCKET { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+    })?;
+
+    let layers = seen(view, volume, epoch)?;
+    let own = Some(Dirent::Inode { ino, kind: inode.kind });
+    let mut found = Vec::new();
+    for (name, birth) in &entries {
+        if entries.len() == MAX_BUCKET || records::dirent(&layers, volume, inode.parent, name)? == own {
+            found.push(*birth);
+        }
+    }
+    Ok(found)
+}
+
+/// A hash of a directory's path in its volume or snapshot. No index has the names of files, so theirs comes from the parent's.
+fn bucket(view: &dyn View, volume: VolumeId, epoch: Option<Epoch>, ino: Ino, inode: &Inode) -> Result<u64, ViewError> {
+    let path = |ino| path_of(view, volume, &Target { epoch, ino, name: None });
+    let whole = if inode.kind == Kind::Directory { path(ino)? } else { path(inode.parent)? + "/" };
+    Ok(xxh3_64(whole.strip_prefix(&path(Ino::ROOT)?).unwrap_or(&whole).as_bytes()))
+}
+
+/// Whether the directories above lack these rights too, up to one that has a record for the entry.
+fn has_ended_above(tx: &Tx<'_>, ino: Ino, who: Who, rights: u8) -> Result<bool, Fail> {
+    for (birth, dir) in chain(&tx.out, tx.volume, ino)?.into_iter().skip(1) {
+        if rights_of(&access_acl(&dir), who) & rights != 0 {
+            break;
+        }
+        if read(&tx.out, tx.head.space, birth)?.contains_key(&(who, tx.volume)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn lost_rights(old: &Acl, new: &Acl) -> BTreeMap<Who, u8> {
+    let users = old.users().chain(new.users()).map(Who::User);
+    let mut lost = BTreeMap::new();
+    for who in users.chain(old.groups().map(Who::Group)).chain([Who::OwningGroup, Who::Others]) {
+        let kept = rights_of(new, who);
+        let had = old.effective(who).unwrap_or(if demotes(new, who, kept) { WRITE } else { 0 });
+        // A passage is no share.
+        let rights = had & !kept & if is_named(who) { READ | WRITE } else { READ | WRITE | EXECUTE };
+        if rights != 0 {
+            lost.insert(who, rights);
+        }
+    }
+
+    if new.rights(Who::Mask) == Some(0) && old.rights(Who::Mask) != Some(0) {
+        lost.insert(Who::Mask, READ | WRITE | EXECUTE);
+    }
+    lost
+}

@@ -1,0 +1,128 @@
+//! No older state of a volume brings back a share that has ended.
+
+use weft_tests::Cluster;
+
+use crate::teams::user;
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn a_rollback_brings_back_no_share() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let ada = user(&admin, "ada", "--group risk");
+    let olga = user(&admin, "olga", "--group ops");
+    let otto = user(&admin, "otto", "--group audit");
+    admin.run(
+        "echo 1 >f; weft team init risk --readers g:audit; weft mkdir -p /datasets/raw/gone /datasets/pii
+        weft put f /datasets/raw/gone/f; weft share /datasets/raw --with g:ops --write; weft snapshot create datasets@s
+        weft rm -r /datasets/raw/gone; weft share /datasets/raw --with g:ops; weft share /datasets --with g:audit --remove
+        weft policy create pii --read g:risk --write g:risk; weft policy attach pii /datasets/pii",
+    );
+
+    // The second time, the replaced volume is a clone itself.
+    for _ in 0..2 {
+        assert!(admin.run("weft snapshot rollback datasets@s 2>&1").contains("removed or reduced stay so"));
+        otto.fails("weft cat /datasets/raw/gone/f", "permission denied");
+        olga.run("weft cat /datasets/raw/gone/f");
+        olga.fails("weft mkdir /datasets/raw/gone/new", "permission denied");
+        ada.run("weft mkdir /datasets/raw/gone/new");
+    }
+
+    admin.run(
+        "weft snapshot create datasets@t; weft volume clone datasets@t next; weft mkdir /next/raw/new
+        weft put f /next/raw/new/f; weft share /datasets/raw --with g:ops --remove; weft share /datasets/raw --with u:ada
+        weft volume promote next; weft mkdir /datasets/raw/open
+        weft share /datasets/raw/open --with g:ops",
+    );
+    olga.fails("weft cat /datasets/raw/new/f", "permission denied");
+    ada.fails("weft mkdir /datasets/raw/new/own", "permission denied");
+}
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn a_flattened_clone_brings_back_no_share() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let olga = user(&admin, "olga", "--group olgas");
+    let otto = user(&admin, "otto", "--group ottos");
+    admin.run("echo 1 >f; mkdir many; cd many; seq 1100 | xargs touch");
+
+    // `new` is beyond the first page, and has the number of `other`.
+    for (v, kept, removed) in [("a", "u:olga", "u:otto"), ("b", "g:olgas", "g:ottos")] {
+        admin.run(&format!(
+            "weft volume create {v}; weft share /{v} --with others --remove
+            weft share /{v} --with {kept} --write; weft share /{v} --with {removed}; weft put -r many /{v}/many
+            weft snapshot create {v}@s; weft volume clone {v}@s {v}2; weft mkdir /{v}2/new; weft put f /{v}2/new/f
+            weft volume flatten {v}2; weft share /{v} --with {kept}; weft share /{v} --with {removed} --remove
+            weft mkdir /{v}/other; weft share /{v}/other --with {kept} --write; weft volume promote {v}2 --as {v}"
+        ));
+
+        otto.fails(&format!("weft cat /{v}/new/f"), "permission denied");
+        assert!(!admin.run(&format!("weft share /{v}/new/f")).contains("otto"));
+        olga.run(&format!("weft cat /{v}/new/f"));
+        olga.fails(&format!("weft mkdir /{v}/new/dir"), "permission denied");
+    }
+}
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn a_deleted_directory_comes_back_with_the_shares_that_it_last_had() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let olga = user(&admin, "olga", "--group ops");
+    let otto = user(&admin, "otto", "--group audit");
+    admin.run(
+        "echo 1 >f; weft team init risk --readers g:audit; weft mkdir /datasets/hr; weft put f /datasets/hr/f
+        weft share /datasets/hr --with g:ops; weft snapshot create datasets@s
+        weft share /datasets/hr --with g:audit --remove",
+    );
+
+    for undo in ["weft restore /datasets/hr", "weft restore /datasets/hr/f", "weft snapshot rollback datasets@s"] {
+        admin.run(&format!("weft rm -r /datasets/hr; {undo}; weft put f /datasets/hr/new"));
+        olga.run("weft cat /datasets/hr/f /datasets/hr/new");
+        otto.fails("weft cat /datasets/hr/f", "permission denied");
+        assert!(!admin.run("weft share /datasets/hr/f; weft share /datasets/hr/new").contains("audit"), "{undo}");
+    }
+}
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn a_second_rollback_keeps_a_volume_closed() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let olga = user(&admin, "olga", "--group ops");
+    let otto = user(&admin, "otto", "--group audit");
+    admin.run(
+        "umask 022; echo 1 >f; weft volume create v; weft put f /v/f; weft snapshot create v@mon
+        weft share /v --with g:ops --with g:audit; weft snapshot create v@tue
+        weft share /v --with g:audit --with others --remove; weft snapshot rollback v@mon --keep kept",
+    );
+    otto.fails("weft cat /v/f", "permission denied");
+
+    admin.run("weft volume clone kept@tue c; weft volume promote c --as v");
+    otto.fails("weft cat /v/f", "permission denied");
+    olga.run("weft cat /v/f");
+}
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn a_restored_copy_decides_for_its_original_and_a_clone_does_not() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let otto = user(&admin, "otto", "--group audit");
+    admin.run(
+        "echo 1 >f; weft team init risk --readers g:audit; weft mkdir /models/d; weft put f /models/d/f
+        weft snapshot create models@s; weft share /models/d --with g:audit --remove; weft share /models/d --with g:audit
+        weft volume clone models@s c; weft share /c/d/f --with g:audit --remove; weft rm -r /models/d; weft restore /models/d",
+    );
+    otto.run("weft cat /models/d/f");
+
+    admin.run("weft share /models/d/f --with g:audit --remove; weft rm /models/d/f; weft restore /models/d/f");
+    otto.fails("weft cat /models/d/f", "permission denied");
+
+    admin.run("weft share /models/d --with g:audit --remove");
+    for undo in ["weft rm -r /models/d; weft restore /models/d", "weft snapshot rollback models@s"] {
+        assert!(admin.run(&format!("{undo} 2>&1")).contains("removed or reduced stay so"));
+        otto.fails("weft ls /models/d", "permission denied");
+    }
+}
