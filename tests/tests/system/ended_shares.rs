@@ -94,7 +94,7 @@ fn a_second_rollback_keeps_a_volume_closed() {
     let otto = user(&admin, "otto", "--group audit");
     admin.run(
         "umask 022; echo 1 >f; weft volume create v; weft put f /v/f; weft snapshot create v@mon
-        weft share /v --with g:ops --with g:audit; weft snapshot create v@tue
+        weft share /v --with g:ops --with g:audit --write; weft snapshot create v@tue
         weft share /v --with g:audit --with others --remove; weft snapshot rollback v@mon --keep kept",
     );
     otto.fails("weft cat /v/f", "permission denied");
@@ -102,6 +102,10 @@ fn a_second_rollback_keeps_a_volume_closed() {
     admin.run("weft volume clone kept@tue c; weft volume promote c --as v");
     otto.fails("weft cat /v/f", "permission denied");
     olga.run("weft cat /v/f");
+
+    // A reader of a volume that is open to all needs no entry until it is closed.
+    admin.run("weft volume create w; weft share /w --with g:ops; weft share /w --with others --remove");
+    olga.run("weft ls /w");
 }
 
 #[test]
