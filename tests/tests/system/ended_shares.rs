@@ -106,6 +106,13 @@ fn a_second_rollback_keeps_a_volume_closed() {
     // A reader of a volume that is open to all needs no entry until it is closed.
     admin.run("weft volume create w; weft share /w --with g:ops; weft share /w --with others --remove");
     olga.run("weft ls /w");
+
+    // By the time of the removal, another directory has the path.
+    admin.run(
+        "weft mkdir /w/d; weft share /w/d --with g:audit; weft snapshot create w@s; weft rm -r /w/d; weft mkdir /w/d
+        weft share /w/d --with g:audit --remove; weft snapshot rollback w@s",
+    );
+    assert!(!admin.run("weft share /w/d").contains("audit"));
 }
 
 #[test]

@@ -37,6 +37,7 @@ impl Grant {
         let is_top_changed = self.top.store_top(fs, &|seen: &Attr| self.acls(&self.top, seen)).await?;
         let mut warnings = Box::pin(self.open_way(fs)).await?;
         warnings.extend(self.demoted());
+        warnings.extend(self.top.replacement_warning());
         if self.top.manifest().is_some() {
             warnings
                 .push(format!("this shares only the files of {path}: `get` and `--input` need its whole path shared"));

@@ -31,6 +31,8 @@ async fn remove(fs: &Fs, top: &Node, mut subjects: Vec<Subject>) -> Result<Repor
     let is_top_changed = top.store_top(fs, &|seen: &Attr| without(seen, &subjects)).await?;
     subjects.retain(|subject| subject.who != Who::Others);
 
+    Box::pin(end_absent(fs, top, &subjects)).await?;
+
     let caller = fs.client().effective_cred(fs.cred())?;
     let mut walk = Walk::below(fs, top);
     let mut volumes = BTreeMap::from([(top.inode.volume.id(), top.inode.volume.clone())]);
@@ -58,6 +60,7 @@ async fn remove(fs: &Fs, top: &Node, mut subjects: Vec<Subject>) -> Result<Repor
     }
 
     let mut warnings = open_ways(fs, &path).await?;
+    warnings.extend(top.replacement_warning());
     warnings.extend(kept.describe("access remains by other rights"));
     for volume in volumes.values() {
         warnings.extend(snapshot_warning(fs, volume).await?);
@@ -75,6 +78,26 @@ async fn remove(fs: &Fs, top: &Node, mut subjects: Vec<Subject>) -> Result<Repor
         warnings.push(format!("{path} is closed, but if it is shared again, {list}"));
     }
     Ok(Report { path, changed: walk.changed + u64::from(is_top_changed), warnings })
+}
+
+/// A snapshot may have a share that the path lacks now, as after it was replaced. The cluster records the end of an
+/// entry, so this adds an empty one and removes it.
+async fn end_absent(fs: &Fs, top: &Node, subjects: &[Subject]) -> Result<()> {
+    let present = Acls::of(&top.inode.found).access;
+    for subject in subjects.iter().filter(|subject| present.effective(subject.who).is_none()) {
+        for rights in [Some(0), None] {
+            let change = |seen: &Attr| {
+                let Acls { access, default } = Acls::of(seen);
+                Acls { access: access.with_entry(subject.who, rights), default }
+            };
+            match Box::pin(Node::open(fs, &top.shown())).await?.store(fs, &change).await {
+                // The caller may still end the shares of its own entries below.
+                Err(error) if error.is_unwritable() => break,
+                stored => stored?,
+            };
+        }
+    }
+    Ok(())
 }
 
 fn without(attr: &Attr, subjects: &[Subject]) -> Acls {

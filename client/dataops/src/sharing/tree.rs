@@ -79,6 +79,13 @@ impl Node {
         })
     }
 
+    /// For a single file: an ACL belongs to the inode, and most programs save by replacing that.
+    pub(super) fn replacement_warning(&self) -> Option<String> {
+        let attr = &self.inode.found;
+        let why = "gets the shares of its directory: give it a directory of its own";
+        (attr.kind == Kind::File && !is_sealed(attr)).then(|| format!("a file that replaces {} {why}", self.shown()))
+    }
+
     /// The path of its manifest, if it may be the top of a version.
     pub(super) fn manifest(&self) -> Option<PathBuf> {
         let attr = &self.inode.found;

@@ -112,7 +112,12 @@ fn lost_rights(old: &Acl, new: &Acl) -> BTreeMap<Who, u8> {
     let mut lost = BTreeMap::new();
     for who in users.chain(old.groups().map(Who::Group)).chain([Who::OwningGroup, Who::Others]) {
         let kept = rights_of(new, who);
-        let had = old.effective(who).unwrap_or(if demotes(new, who, kept) { WRITE } else { 0 });
+        let had = match old.rights(who) {
+            // An empty entry stands for a share that only an older state has.
+            Some(0) if new.rights(who).is_none() => READ | WRITE,
+            None if demotes(new, who, kept) => WRITE,
+            _ => old.effective(who).unwrap_or(0),
+        };
         // A passage is no share.
         let rights = had & !kept & if is_named(who) { READ | WRITE } else { READ | WRITE | EXECUTE };
         if rights != 0 {
