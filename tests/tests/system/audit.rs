@@ -130,3 +130,17 @@ fn a_node_sends_its_records_before_it_stops() {
     wait_for("the gap", || admin.run("weft audit").contains("audit-gap"));
     assert!(admin.run("weft audit --path /v 2>&1").contains("may have lost records"));
 }
+
+#[test]
+fn deleting_a_path_of_releases_reads_nothing() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        "echo 1 >f; weft volume create v; weft mkdir /v/risk; weft put f /v/risk/f; weft put f /v/risk/last
+        weft policy create risk --read p --write p; weft policy attach risk /v/risk; weft dataset publish f /v/risk/d
+        weft dataset publish f /v/e; weft dataset retire /v/e@1; weft dataset delete /v/e
+        weft dataset retire /v/risk/d@1; weft dataset delete /v/risk/d; weft rm /v/risk/last",
+    );
+    wait_for("the last record", || users(&admin, "delete", "/v/risk/last") == ["admin"]);
+    assert_eq!(users(&admin, "read", "/v"), [""; 0]);
+}

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt, TryStreamExt, future, stream};
 use weft_client::fs::{self, Fs};
@@ -91,7 +92,8 @@ impl Ledger {
                 opened => opened?,
             };
             let created = file.metadata().await?.btime;
-            let first = parse_record(&path, 1, &file.read_at(0, MAX_INLINE as usize).await?)?;
+            let first =
+                parse_record(&path, 1, &file.handle().read_metadata_at(0, MAX_INLINE as usize).await.at(&path)?)?;
             let kind = Kind::parse(first.note().0).ok_or_else(nothing)?;
 
             Ok(Ledger { fs: fs.clone(), path, volume: dir.volume, ino: dir.found.ino, kind, created })
@@ -511,7 +513,12 @@ pub(super) fn record_path(ledger: &str, number: u64) -> String {
 }
 
 pub(super) async fn read_record(fs: &Fs, ledger: &str, number: u64) -> Result<Record> {
-    parse_record(ledger, number, &fs.read(record_path(ledger, number)).await?)
+    parse_record(ledger, number, &read_bookkeeping(fs, &record_path(ledger, number), MAX_INLINE as usize).await?)
+}
+
+/// The audit trail gets no read, which it would take for one of data once the file is removed.
+pub(super) async fn read_bookkeeping(fs: &Fs, path: &str, len: usize) -> Result<Bytes> {
+    fs.open(path).await?.handle().read_metadata_at(0, len).await.at(path)
 }
 
 fn parse_record(ledger: &str, number: u64, json: &[u8]) -> Result<Record> {

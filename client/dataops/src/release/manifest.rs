@@ -10,6 +10,7 @@ use weft_client::fs::Fs;
 
 use super::content::Hasher;
 use super::identity::Identities;
+use super::ledger::read_bookkeeping;
 use super::{Input, Kind, ReleaseId, tree};
 use crate::error::{At, Error, Result};
 use crate::governance::resolved::ResolvedOrigins;
@@ -287,10 +288,11 @@ impl Manifest {
     /// Reads the manifest in a directory of the cluster.
     pub async fn read(fs: &Fs, dir: &str) -> Result<Manifest> {
         let path = path::join(dir, MANIFEST);
-        if fs.metadata(&path).await?.size > MAX_BYTES {
+        let size = fs.metadata(&path).await?.size;
+        if size > MAX_BYTES {
             return Err(corrupt(&path, "it is too large"));
         }
-        Manifest::decode(&fs.read(&path).await?).map_err(|why| corrupt(&path, &why))
+        Manifest::decode(&read_bookkeeping(fs, &path, size as usize).await?).map_err(|why| corrupt(&path, &why))
     }
 }
 
