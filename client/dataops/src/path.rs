@@ -36,6 +36,11 @@ pub(crate) fn split(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
 
+/// For a path that begins at the root of its volume.
+pub(crate) fn without_snapshot(path: &str) -> &str {
+    path.strip_prefix("/.snapshot/").and_then(|rest| Some(&rest[rest.find('/')?..])).unwrap_or(path)
+}
+
 pub(crate) fn name(text: &str) -> Result<Name> {
     Name::parse(text.as_bytes().to_vec()).map_err(weft_client::Error::from).at(text)
 }

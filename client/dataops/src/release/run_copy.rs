@@ -80,7 +80,7 @@ impl Ledger {
             }
         }
 
-        Box::pin(self.list_siblings(trace, plan)).await;
+        Box::pin(self.list_siblings(trace, &named.own, plan)).await;
 
         search.skip = None;
         for owner in &named.inputs {

@@ -1,9 +1,10 @@
-//! Lists the other releases that have a file of a version, and its restored copies.
+//! Lists the other releases that have a file of a version, and the restored copies of it and of its runs.
 //!
 //! A release need not have recorded its source, so the search goes by content. The leaders report fingerprints of
 //! each release's files, and only the manifests of the matches are read.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use serde::Deserialize;
 use weft_client::erasures::VersionTrace;
@@ -15,7 +16,7 @@ use weft_core::governance::hints::Birth;
 use super::{Content, ErasePlan, Holder, HolderKind, Ledger, Manifest};
 use crate::error::Result;
 use crate::locate::{Outage, Route, find_paths};
-use crate::path::split;
+use crate::path::{split, without_snapshot};
 
 /// The erased version.
 struct Erased {
@@ -24,6 +25,8 @@ struct Erased {
     files: BTreeSet<(u64, u64)>,
     /// The first 48 bits.
     fingerprints: BTreeSet<u64>,
+    /// The directories of the runs and logged models that made it.
+    makers: BTreeSet<String>,
 }
 
 /// The part of [`Product::inputs`] that describes a release's files.
@@ -38,10 +41,10 @@ struct Summary {
 
 impl Ledger {
     /// No failure here may prevent the erasure.
-    pub(super) async fn list_siblings(&self, trace: &VersionTrace, plan: &mut ErasePlan) {
+    pub(super) async fn list_siblings(&self, trace: &VersionTrace, makers: &BTreeSet<String>, plan: &mut ErasePlan) {
         let files: BTreeSet<(u64, u64)> = trace.files.iter().flatten().copied().collect();
         let fingerprints = files.iter().map(|(_, hash)| *hash >> 16).collect();
-        let erased = Erased { tree: trace.tree, files, fingerprints };
+        let erased = Erased { tree: trace.tree, files, fingerprints, makers: makers.clone() };
 
         let volumes = self.fs.client().volumes().await;
         let mut volumes = match volumes {
@@ -63,7 +66,10 @@ impl Ledger {
 
     async fn list_siblings_in(&self, volume: &site::Volume, erased: &Erased, plan: &mut ErasePlan) -> Result<()> {
         let mut candidates = self.fs.client().products(self.fs.cred(), volume).await?;
-        candidates.retain(|product| erased.may_share_with(product) || erased.is_restored_as(product));
+        let makers = candidates.iter().filter(|product| erased.is_maker(product)).map(|product| product.dir);
+        let originals: BTreeSet<String> = makers.chain(erased.tree).map(|birth| birth.to_string()).collect();
+        let is_copy = |product: &Product| erased.is_restored_as(product, &originals);
+        candidates.retain(|product| erased.may_share_with(product) || is_copy(product));
         if candidates.is_empty() {
             return Ok(());
         }
@@ -77,7 +83,7 @@ impl Ledger {
                 Some(top) => top.shown(&Route::parse(&product.path)),
                 None => format!("{}:{}", volume.name, product.path),
             };
-            if erased.is_restored_as(&product) {
+            if is_copy(&product) {
                 plan.leave(format!("the restored copy {dir} stays until it is deleted, with its snapshots"));
                 continue;
             }
@@ -107,9 +113,22 @@ impl Ledger {
 }
 
 impl Erased {
-    fn is_restored_as(&self, product: &Product) -> bool {
+    /// Whether it has the id of one of the makers.
+    fn is_maker(&self, product: &Product) -> bool {
+        self.makers.iter().any(|maker| split(maker).1 == split(&product.path).1)
+    }
+
+    /// A copy has a mark, or its original's id in another place. Those inside a maker are erased with the version.
+    fn is_restored_as(&self, product: &Product, originals: &BTreeSet<String>) -> bool {
         let original = serde_json::from_str::<Summary>(&product.inputs).ok().and_then(|summary| summary.copy_of);
-        self.tree.is_some_and(|tree| original == Some(tree.to_string()))
+        if !self.is_maker(product) && original.is_none_or(|birth| !originals.contains(&birth)) {
+            return false;
+        }
+
+        // A product's path begins at the root of its volume.
+        let is_maker_at = |dir: &Path| self.makers.iter().any(|maker| Path::new(maker).ends_with(dir));
+        let below = Path::new(without_snapshot(&product.path).trim_start_matches('/'));
+        !below.ancestors().any(|dir| dir.file_name().is_some() && is_maker_at(dir))
     }
 
     fn may_share_with(&self, product: &Product) -> bool {

@@ -230,3 +230,24 @@ fn a_retired_version_of_many_files_leaves_none_in_its_run() {
     ));
     assert_eq!(shell.run(&format!("weft ls {run}/many")), "");
 }
+
+#[test]
+fn an_erasure_names_the_restored_copies_of_its_run_and_repeats_its_siblings() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let run = "/v/7/runs/00000007ffffffffffffffffffffffff";
+    admin.run(&format!(
+        "weft volume create v; weft mkdir -p {run}/artifacts; seq 9999 >f; weft put f {run}/artifacts/weights
+        echo '{{}}' | weft put - {run}/run.json; weft model publish weft:{run}/artifacts /v/m; weft snapshot create v@s
+        weft restore {run} --to /v/marked; weft restore /v/7 --to /v/whole"
+    ));
+    for copy in ["/v/marked", "/v/whole/runs/"] {
+        admin.fails("weft model erase /v/m@1 --reason asked", &format!("the restored copy {copy}"));
+    }
+    admin.run("weft rm -r /v/marked /v/whole; weft model erase /v/m@1 --reason asked");
+
+    admin.run(
+        "seq 5 >g; weft dataset publish g /v/a; weft dataset publish g /v/b; weft dataset erase /v/a@1 --reason asked",
+    );
+    assert!(admin.run("weft dataset erase /v/a@1 --dry-run").contains("/v/b@1"));
+}

@@ -28,6 +28,8 @@ use crate::{codec, keys};
 const FILES_PER_RECORD: usize = 4096;
 /// A tombstone lists no files if there are more. So many fit into a command, but not into a manifest that is read.
 const MAX_KEPT_FILES: usize = 200_000;
+/// These serve only to list the releases that have the same files.
+const MAX_FILES_WITHOUT_RUN: usize = 256;
 /// Nor any if a source is longer.
 const MAX_SOURCE_BYTES: usize = 4096;
 
@@ -114,7 +116,7 @@ impl VersionSearch {
         let VersionSearch { mut found, path, volume, slot, version, record, .. } = self;
         let trace = &mut found.trace;
         if trace.sources.is_empty() {
-            trace.files.iter_mut().for_each(Vec::clear);
+            trace.files.iter_mut().filter(|files| files.len() > MAX_FILES_WITHOUT_RUN).for_each(Vec::clear);
         }
         if trace.sources.iter().any(|source| source.len() > MAX_SOURCE_BYTES) {
             trace.sources.clear();
