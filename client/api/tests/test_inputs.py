@@ -17,11 +17,17 @@ def loans(tmp_path_factory):
     weft("dataset", "publish", rows, "/datasets/open")
     weft("policy", "create", "pii", "--read", "u:admin", "--write", "u:admin", "--approvers", "u:admin", "--strict")
     weft("policy", "attach", "pii", "/datasets/loans")
+    weft("mkdir", "-p", "/lake/risk/raw")
+    weft("put", rows, "/lake/risk/raw/all.csv")
+    weft("policy", "attach", "pii", "/lake/risk/raw")
 
     for kind in "dataset", "model":
         for _ in range(2):
             weft(kind, "publish", rows, f"/{kind}s/pruned", "--input", "/datasets/loans@1")
         weft(kind, "retire", f"/{kind}s/pruned@1")
+        weft(kind, "publish", rows, f"/{kind}s/deleted", "--input", "/datasets/loans@1")
+        weft(kind, "retire", f"/{kind}s/deleted@1")
+        weft(kind, "delete", f"/{kind}s/deleted")
 
 
 def log(client, run, source_type, source):
@@ -37,6 +43,9 @@ def log(client, run, source_type, source):
         ),
         ("hugging_face", {"path": "csv", "data_dir": "/mnt/datasets/loans/1"}),
         ("hugging_face", {"path": "/datasets/loans@1"}),
+        ("hugging_face", {"path": "risk/raw"}),
+        ("hugging_face", {"path": "mnt", "data_files": "risk/raw/all.csv"}),
+        ("http", {"url": "https://proxy/weft/raw/datasets/loans/1/all.csv"}),
         ("spark", {"sql": "select * from loans"}),
         ("delta_table", {"delta_table_name": "loans"}),
         ("http", {"url": "https://console/raw/datasets/loans/1/all.csv?download"}),
@@ -44,6 +53,10 @@ def log(client, run, source_type, source):
         ("local", {"uri": "/datasets/pruned@1"}),
         ("s3", {"uri": "s3://datasets/pruned/1/all.csv"}),
         ("local", {"uri": "models:/pruned/1"}),
+        ("s3", {"uri": "s3://datasets/deleted/1/all.csv"}),
+        ("local", {"uri": "weft:///datasets/deleted@1"}),
+        ("local", {"uri": "models:/deleted@champion"}),
+        ("local", {"uri": "mlflow-artifacts:/models/pruned/1"}),
     ],
 )
 def test_a_run_inherits_from(ada, client, run, source_type, source):
@@ -52,8 +65,16 @@ def test_a_run_inherits_from(ada, client, run, source_type, source):
         ada.use().get_run(run)
 
 
+def test_a_removed_run_passes_on_policies_as_a_precaution(ada, client, experiment, run):
+    removed = client.create_run(experiment).info.run_id
+    weft("rm", "-r", f"/experiments/{experiment}/runs/{removed}")
+    log(client, run, "local", {"uri": f"runs:/{removed}/rows.csv"})
+    with refused(DENIED):
+        ada.use().get_run(run)
+
+
 def test_open_and_outside_data_leave_a_run_open(ada, client, run):
-    log(client, run, "hugging_face", {"path": "stanfordnlp/imdb", "data_files": "all.csv"})
+    log(client, run, "hugging_face", {"path": "stanfordnlp/imdb", "data_files": "train.csv"})
     log(client, run, "hugging_face", {"path": "/datasets/open@1"})
     log(client, run, "code", {"tags": {}})
     assert ada.use().get_run(run).info.run_id == run
@@ -82,3 +103,16 @@ def test_a_lifted_version_stands_in_for_its_logged_model(ada, ours, client, expe
     client.log_metric(scoring, "auc", 0.5, model_id=model)
     weft("policy", "set", "pii", "--strict", "--orphans", "skip")
     assert client.get_run(scoring).data.metrics == {"auc": 0.5}
+
+
+def test_a_policy_that_becomes_strict_finds_sparks_tag(ada, client, run, tmp_path):
+    (rows := tmp_path / "claims.csv").write_text("id\n2\n")
+    weft("dataset", "publish", rows, "/datasets/claims")
+    weft("policy", "create", "later", "--read", "u:admin", "--write", "u:admin")
+    weft("policy", "attach", "later", "/datasets/claims")
+    client.set_tag(run, "sparkDatasourceInfo", "path=file:/home/me/claims/1/claims.csv,format=csv")
+    assert ada.use().get_run(run).info.run_id == run
+
+    weft("policy", "set", "later", "--strict", "--orphans", "restrict")
+    with refused(DENIED):
+        ada.use().get_run(run)

@@ -78,7 +78,7 @@ fn too_old(policy: &str, action: &str) -> Refusal {
 fn unread_inputs(document: Vec<u8>) -> BTreeSet<String> {
     let inputs = inputs_of(document).ok().and_then(|text| text.parse::<Value>().ok()).unwrap_or_default();
     let lists = ["external_inputs", "datasets", "model_inputs"].into_iter().filter_map(|key| inputs[key].as_array());
-    lists.flatten().chain(inputs.get("parent_run")).map(Value::to_string).collect()
+    lists.flatten().chain(inputs.get("parent_run")).chain(inputs.get("spark_tag")).map(Value::to_string).collect()
 }
 
 #[cfg(test)]

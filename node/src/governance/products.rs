@@ -45,6 +45,8 @@ const KEYS: &[&str] = &[
     "run_id",
     "is_log",
 ];
+/// The tags that name inputs, each with its key in the answer.
+const TAGS: [(&str, &str); 2] = [("mlflow.parentRunId", "parent_run"), ("sparkDatasourceInfo", "spark_tag")];
 
 impl Request<'_> {
     pub(super) async fn products(&self, group: &Group, cred: &Cred, cursor: Bytes) -> Result<GovernAnswer, Refusal> {
@@ -135,10 +137,12 @@ pub(super) fn inputs_of(mut bytes: Vec<u8>) -> Result<String, String> {
         return Err("it has a newer format".into());
     }
 
-    let parent = document["tags"]["mlflow.parentRunId"].as_str().map(Value::from);
+    let tagged = TAGS.map(|(tag, _)| document["tags"][tag].as_str().map(Value::from));
     keep(&mut document, KEYS);
-    if let Some(parent) = parent {
-        document["parent_run"] = parent;
+    for ((_, key), value) in TAGS.into_iter().zip(tagged) {
+        if let Some(value) = value {
+            document[key] = value;
+        }
     }
     if let Some(files) = files {
         document["fingerprints"] = Value::from(files);

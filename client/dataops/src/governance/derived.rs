@@ -23,10 +23,10 @@ use super::strict::{Coverage, Covered, Orphans, check_not_inherited};
 use super::{governance, origins, policies};
 use crate::error::{Error, Result};
 use crate::locate::{Outage, Route, VolumePaths, find_paths};
-use crate::path::{join, split};
+use crate::path::{join, split, without_snapshot};
 use crate::release::whereabouts::KeptFiles;
 use crate::release::{Input, Provenance, ReleaseId};
-use crate::tracking::Dataset;
+use crate::tracking::{Dataset, spark_paths};
 
 const MAX_NAMED_ORPHANS: usize = 100;
 
@@ -45,6 +45,8 @@ struct Document {
     run_id: String,
     /// Of a nested run.
     parent_run: String,
+    /// What Spark's autologging has seen a run read.
+    spark_tag: String,
     /// An endpoint's log topic, whose name is no id.
     is_log: bool,
     /// The birth of the product that it was restored from.
@@ -255,6 +257,12 @@ impl Graph<'_> {
         }
 
         let mut locations = provenance.external_inputs.clone();
+        for path in spark_paths(&node.document.spark_tag) {
+            match path {
+                Some(path) => locations.push(path.into()),
+                None => found.push(Source::Uncertain("what Spark has read".into())),
+            }
+        }
         for dataset in datasets {
             match &dataset.release {
                 Some(id) => {
@@ -574,8 +582,4 @@ fn ledger_of(version: &str) -> String {
 
 fn is_within(path: &str, top: &str) -> bool {
     path.strip_prefix(top.trim_end_matches('/')).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-}
-
-fn without_snapshot(path: &str) -> &str {
-    path.strip_prefix("/.snapshot/").and_then(|rest| Some(&rest[rest.find('/')?..])).unwrap_or(path)
 }

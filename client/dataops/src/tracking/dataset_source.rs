@@ -21,6 +21,8 @@ const FORMATS: [&str; 13] = [
     "webdataset",
     "xml",
 ];
+/// Begins a relative path that more likely names a repository outside the cluster. Only its namesakes count.
+pub(super) const PERHAPS_LOCAL: &str = "perhaps-local:";
 /// Only the engine knows the files behind these.
 const OPAQUE_KEYS: [&str; 3] = ["sql", "table_name", "delta_table_name"];
 
@@ -51,14 +53,15 @@ pub(super) fn unchained(location: &str) -> &str {
 
 /// The paths in the tag of Spark's autologging, whose lines are `path=PATH[,version=N],format=FORMAT`. `None` stands for
 /// a line that was cut short.
-pub(super) fn spark_paths(tag: &str) -> impl Iterator<Item = Option<&str>> {
+pub(crate) fn spark_paths(tag: &str) -> impl Iterator<Item = Option<&str>> {
     tag.lines().map(|line| {
         let (rest, _) = line.strip_prefix("path=").filter(|_| !line.ends_with("..."))?.rsplit_once(",format=")?;
         Some(rest.rsplit_once(",version=").map_or(rest, |(path, _)| path))
     })
 }
 
-/// Relative files are in the repository or directory that `path` names, unless that is only a format.
+/// Relative files are in the repository or directory that `path` names, unless that is only a format. The client prefers a
+/// directory.
 fn of_hugging_face(path: &str, source: &Value) -> Vec<String> {
     let dir = source["data_dir"].as_str();
     let place = |file: &str| match dir {
@@ -73,13 +76,19 @@ fn of_hugging_face(path: &str, source: &Value) -> Vec<String> {
         return found;
     }
 
-    found.retain(|file| is_absolute(file));
+    let (mut all, relative): (Vec<String>, Vec<String>) = found.into_iter().partition(|file| is_absolute(file));
     if is_absolute(path) || path.starts_with('.') || path.matches('/').count() > 1 {
-        found.insert(0, path.into());
-    } else {
-        found.insert(0, format!("hf://datasets/{path}@{}", source["revision"].as_str().unwrap_or("main")));
+        all.insert(0, path.into());
+        return all;
     }
-    found
+
+    let revision = source["revision"].as_str();
+    all.insert(0, format!("hf://datasets/{path}@{}", revision.unwrap_or("main")));
+    if revision.is_none() {
+        all.extend(relative.iter().map(|file| format!("{PERHAPS_LOCAL}{}", join(path, file))));
+        all.push(format!("{PERHAPS_LOCAL}{path}"));
+    }
+    all
 }
 
 fn is_absolute(location: &str) -> bool {
@@ -107,7 +116,10 @@ mod tests {
             (r#"{"path": "csv", "data_files": {"a": ["x", "s3://b/y"]}, "data_dir": "/d"}"#, "/d/x s3://b/y"),
             (r#"{"path": "csv", "data_dir": "d"}"#, "d"),
             (r#"{"path": "csv", "data_files": "zip://x::simplecache::weft:///d/a.zip"}"#, "weft:///d/a.zip"),
-            (r#"{"path": "team/d", "data_files": ["x", "/y"]}"#, "hf://datasets/team/d@main /y"),
+            (
+                r#"{"path": "team/d", "data_files": ["x", "/y"]}"#,
+                "hf://datasets/team/d@main /y perhaps-local:team/d/x perhaps-local:team/d",
+            ),
             (r#"{"path": "/datasets/d@1", "data_files": "x"}"#, "/datasets/d@1"),
             (r#"{"path": "http://[::1]/d"}"#, "http://[::1]/d"),
             (r#"{"path": "csv", "data_files": ["zip://x::/d/a.zip", "s3://b/a::b"]}"#, "/d/a.zip s3://b/a::b"),

@@ -3,7 +3,7 @@
 use futures::future::BoxFuture;
 use weft_client::Flags;
 
-use super::dataset_source::unchained;
+use super::dataset_source::{PERHAPS_LOCAL, unchained};
 use super::datasets::candidates;
 use super::suffixes::Match;
 use super::{Dataset, ModelId, Roots, RunId, Tracking};
@@ -111,7 +111,7 @@ impl Tracking {
     /// The path of the version that an unresolved location names, if it names one.
     async fn removed_version(&self, location: &str) -> Result<Option<String>> {
         if location.starts_with('/')
-            && location.rsplit_once('@').is_some_and(|(_, at)| at.parse::<u64>().is_ok())
+            && split(location).1.contains('@')
             && visible(self.fs.metadata(join(split(location).0, "")).await.map_err(Error::from))?.is_some()
         {
             return Ok(Some(location.into()));
@@ -120,7 +120,7 @@ impl Tracking {
         for Candidate { path, .. } in possible_paths(location, &self.roots) {
             if let Reached::Part(dir) = self.reach(&path).await?
                 && let Some(attr) = visible(self.fs.metadata(join(&dir, "")).await.map_err(Error::from))?
-                && attr.flags().has(Flags::LEDGER)
+                && (attr.flags().has(Flags::LEDGER) || lacks_release(location, &path, &dir, &self.roots))
             {
                 return Ok(Some(path));
             }
@@ -179,6 +179,15 @@ impl Tracking {
     }
 }
 
+/// Whether a path that leads only to `dir` goes on with a release's name and version, among the datasets or the models.
+/// A Hub's repository with a branch's name may well be outside the cluster.
+fn lacks_release(location: &str, path: &str, dir: &str, roots: &Roots) -> bool {
+    let is_below = |root: &String| join(dir, "").starts_with(&join(root, ""));
+    let mut rest = components(path).skip(components(dir).count()).flat_map(|name| name.split('@')).skip(1);
+    let is_own = location.starts_with("models:") || location.starts_with("weft:") && path.contains('@');
+    (is_below(&roots.datasets) || is_below(&roots.models)) && (is_own || rest.any(|name| name.parse::<u64>().is_ok()))
+}
+
 /// Most likely first.
 pub(crate) fn possible_paths(location: &str, roots: &Roots) -> Vec<Candidate> {
     let mut paths = paths_of(location, roots);
@@ -193,22 +202,31 @@ pub(crate) fn possible_paths(location: &str, roots: &Roots) -> Vec<Candidate> {
 
 pub(super) fn paths_of(location: &str, roots: &Roots) -> Vec<String> {
     if let Some(path) = url_path(location) {
-        return match path.strip_prefix("hub/").and_then(|rest| rest.split_once("/resolve/")) {
-            Some((repository, rest)) => candidates(&format!("hf://{repository}@{rest}"), roots),
-            None => {
-                let in_buckets = bucket_paths(location, path).into_iter().map(|path| join(&roots.buckets, path));
-                let in_console = CONSOLE_ROUTES.iter().filter_map(|route| path.strip_prefix(route));
-                in_buckets.chain(in_console.map(|path| join("/", path))).collect()
-            }
-        };
+        let repository = below_route(path, "hub/").map(|rest| format!("hf://{}", rest.replacen("/resolve/", "@", 1)));
+        let mut paths = repository.map_or_else(Vec::new, |uri| candidates(&uri, roots));
+        paths.extend(bucket_paths(location, path).into_iter().map(|path| join(&roots.buckets, path)));
+        paths.extend(CONSOLE_ROUTES.iter().filter_map(|route| below_route(path, route)).map(|path| join("/", path)));
+        return paths;
+    }
+    if location.starts_with(PERHAPS_LOCAL) {
+        return Vec::new();
     }
 
     match location.split_once(":/") {
         Some(("s3" | "s3a", key)) => candidates(&join(&roots.buckets, key.trim_start_matches('/')), roots),
         Some(("models", version)) if version.contains(['/', '@']) => vec![join(&roots.models, version)],
-        Some(("runs" | "models" | "mlflow-artifacts", _)) => Vec::new(),
+        Some(("mlflow-artifacts", rest)) => {
+            Vec::from_iter(rest.strip_prefix("models/").map(|rest| join(&roots.models, rest)))
+        }
+        Some(("runs" | "models", _)) => Vec::new(),
         _ => candidates(location, roots),
     }
+}
+
+/// A proxy may put a prefix before the route.
+fn below_route<'a>(path: &'a str, route: &str) -> Option<&'a str> {
+    let rest = path.strip_prefix(route).or_else(|| Some(path.split_once(&format!("/{route}"))?.1));
+    rest.filter(|rest| !rest.is_empty())
 }
 
 /// `BUCKET/KEY` for a path-style URL, and then for a virtual-hosted one, whose bucket may have dots.

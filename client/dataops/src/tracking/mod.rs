@@ -33,6 +33,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use weft_client::fs::Fs;
 
+pub(crate) use self::dataset_source::spark_paths;
 pub use self::datasets::Dataset;
 pub use self::experiment::Experiment;
 pub(crate) use self::experiment::{BY_NAME, DOCUMENT as EXPERIMENT_DOCUMENT};

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use weft_client::Flags;
 
+use super::dataset_source::PERHAPS_LOCAL;
 use super::imports::digits_of;
 use super::locations::{Reached, paths_of, url_path};
 use super::prefixes::Prefixes;
@@ -104,7 +105,7 @@ impl Tracking {
             if is_url(location) { Box::pin(Prefixes::load(&self.fs, &index)).await? } else { Prefixes::default() };
 
         let mut found = Vec::new();
-        for path in Box::pin(self.match_ids(location)).await? {
+        for path in Box::pin(self.match_ids(origins, location)).await? {
             found.push(Match { path, length: whole });
         }
         for suffix in &suffixes {
@@ -161,7 +162,7 @@ impl Tracking {
     }
 
     /// The runs and logged models whose ids are in a location. Refuses the URI of a missing one with a low number.
-    async fn match_ids(&self, location: &str) -> Result<Vec<String>> {
+    async fn match_ids(&self, origins: &mut Origins, location: &str) -> Result<Vec<String>> {
         let mut found = Vec::new();
         for part in location.split('/') {
             let Some(given) = digits_of(part) else { continue };
@@ -177,10 +178,17 @@ impl Tracking {
                         self.roots.experiments
                     )));
                 }
+                Some(false) if self.has_experiment(id).await? => origins.add_unsearched(&self.fs, &path).await?,
                 _ => {}
             }
         }
         Ok(found)
+    }
+
+    /// If so, a missing run or logged model was removed, with the policies that it had inherited.
+    async fn has_experiment(&self, id: RunId) -> Result<bool> {
+        let exists = self.fs.try_exists(self.experiment_path(id.experiment())).await;
+        Ok(visible(exists.map_err(Error::from))? == Some(true))
     }
 
     async fn match_suffix(&self, index: &NameIndex, prefixes: &Prefixes, suffix: &str) -> Result<Vec<String>> {
@@ -224,7 +232,8 @@ impl Matching<'_> {
         }
 
         // A URL has its whole name, so after a complete search it is outside the cluster.
-        if self.best == 0 && (!is_url(self.location) || has_unseen_prefixes) {
+        let is_outside = is_url(self.location) && !has_unseen_prefixes || self.location.starts_with(PERHAPS_LOCAL);
+        if self.best == 0 && !is_outside {
             origins.add_doubt(format!(
                 "the input {input} was not found in the cluster, and passes on no policy: if it is there, {REMEDY}"
             ));
@@ -285,7 +294,7 @@ pub(crate) fn suffixes(location: &str) -> Vec<String> {
 }
 
 fn suffixes_of(location: &str) -> Vec<String> {
-    if let Some(path) = local_path(location) {
+    if let Some(path) = local_path(location).or(location.strip_prefix(PERHAPS_LOCAL)) {
         let mut parts: Vec<&str> = components(path).rev().take_while(|part| *part != "..").take(MAX_SUFFIXES).collect();
         parts.reverse();
         return (0..parts.len()).map(|from| parts[from..].join("/")).collect();
