@@ -457,6 +457,35 @@ def test_a_private_repository_stays_so_after_a_rollback_and_a_share(api, tmp_pat
     assert json.loads(weft("share", f"/models/{repo}", "--json"))["shares"] == [{"with": "g:ops", "write": False}]
 
 
+def test_a_private_repository_with_a_guest_stays_closed_after_a_rollback(api, tmp_path):
+    weft("mkdir", "-p", "/models")
+    weft("volume", "create", owner := unique(), "--at", f"/models/{owner}")
+    weft("share", f"/models/{owner}", "--with", "g:ops")
+    weft("share", f"/models/{owner}", "--with", "others", "--remove")
+    weft("user", "add", owner, "--out", tmp_path / "credential")
+    api.create_repo(repo := f"{owner}/m")
+    weft("snapshot", "create", f"{owner}@s")
+    api.update_repo_settings(repo, private=True)
+    weft("share", f"/models/{repo}", "--with", f"u:{owner}")
+    weft("snapshot", "rollback", f"{owner}@s", "--discard-releases", "--no-junction")
+    assert "g:ops" not in weft("share", f"/models/{repo}")
+
+
+def test_a_share_from_above_leaves_out_a_private_repository_that_has_colleagues(api, tmp_path):
+    weft("mkdir", "-p", "/models")
+    weft("volume", "create", top := unique(), "--at", f"/models/{top}")
+    weft("share", f"/models/{top}", "--with", "g:ops", "--write")
+    weft("user", "add", guest := unique(), "--out", tmp_path / "credential")
+    api.create_repo(repo := f"{top}/m", private=True)
+
+    weft("share", f"/models/{top}", "--with", f"u:{guest}", "--with", "g:audit")
+    shares = weft("share", f"/models/{repo}")
+    assert "g:audit" in shares and guest not in shares
+
+    api.update_repo_settings(repo, private=False)
+    assert guest in weft("share", f"/models/{repo}")
+
+
 def test_a_private_repository_is_private_in_an_empty_directory(api):
     repo = f"{unique()}/m"
     weft("mkdir", "-p", f"/models/{repo}")

@@ -137,3 +137,78 @@ fn a_restored_copy_decides_for_its_original_and_a_clone_does_not() {
         otto.fails("weft ls /models/d", "permission denied");
     }
 }
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn a_guest_gets_no_namesake_and_keeps_a_clones_share() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let gil = user(&admin, "gil", "--group guests");
+    admin.run(
+        "echo 1 >f; weft team init risk; weft mkdir /datasets/export /datasets/later; weft put f /datasets/export/f
+        weft snapshot create datasets@s; weft snapshot rollback datasets@s; weft rm -r /datasets/export
+        weft mkdir /datasets/export; weft share /datasets/export --with u:gil --write
+        weft share /datasets/export --with u:gil; weft restore /datasets/export --from s --to /datasets/old",
+    );
+    gil.fails("weft cat /datasets/old/f", "permission denied");
+
+    admin.run("weft snapshot create datasets@t; weft volume clone datasets@t c; weft share /c/later --with u:gil");
+    admin.run("weft volume promote c");
+    gil.run("weft ls /datasets/later");
+}
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn a_share_stays_removed_if_it_was_moved_or_deleted() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let olga = user(&admin, "olga", "--group ops");
+    admin.run("weft team init risk");
+
+    for (v, change) in [
+        ("moved", "weft mv /$v/x /$v/a/x; weft share /$v/a --with g:ops --remove; weft mv /$v/a/x /$v/y"),
+        ("deleted", "weft mv /$v/x /$v/a/x; weft share /$v/a --with g:ops --remove; weft rm -r /$v/a/x"),
+        ("passage", "weft rm -r /$v/x; weft share /$v --with g:ops --remove"),
+    ] {
+        admin.run(&format!(
+            "v={v}; weft volume create $v; weft share /$v --with g:risk --write; weft share /$v --with others --remove
+            weft mkdir /$v/a /$v/x; weft share /$v/x --with g:ops; weft snapshot create $v@s; {change}
+            weft snapshot rollback $v@s"
+        ));
+        assert!(!admin.run(&format!("weft share /{v}/x")).contains("g:ops"), "{v}");
+    }
+
+    admin.run(
+        "weft mkdir /models/x; weft share /models/x --with g:ops --write; weft snapshot create models@s
+        weft rm -r /models/x; weft mkdir /models/x; weft share /models/x --with g:ops; weft snapshot rollback models@s",
+    );
+    olga.run("weft ls /models/x");
+    olga.fails("weft mkdir /models/x/new", "permission denied");
+}
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn a_hand_over_can_be_repeated_after_a_rollback() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let [lea, ben, cleo] = ["lea", "ben", "cleo"].map(|name| user(&admin, name, "--group staff"));
+    admin.run("echo 1 >f; weft volume create v");
+    lea.run("weft mkdir /v/p; weft share /v/p --with others --remove; weft share /v/p --with u:ben --write");
+    ben.run("weft put f /v/p/f");
+
+    admin.run(
+        "weft snapshot create v@s; weft user revoke lea; weft user hand-over lea --to cleo /v
+        weft snapshot rollback v@s; weft user hand-over lea --to cleo /v",
+    );
+    cleo.run("weft cat /v/p/f");
+}
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn a_single_guest_lists_a_shared_model() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let gil = user(&admin, "gil", "--group guests");
+    admin.run("echo 1 >f; weft team init risk; weft model publish f /models/m; weft share /models/m --with u:gil");
+    assert!(gil.run("weft model list /models").contains("/models/m"));
+}

@@ -97,8 +97,9 @@ impl Releases {
     async fn behind_passage(&self, dir: &str, attr: &Attr) -> Result<Vec<(String, Attr)>> {
         let mut found = Vec::new();
         let Some(acl) = &attr.acl else { return Ok(found) };
-        let gids = self.fs.client().effective_cred(self.fs.cred())?.gids;
-        if !gids.iter().any(|gid| acl.effective(Who::Group(*gid)) == Some(EXECUTE)) {
+        let cred = self.fs.client().effective_cred(self.fs.cred())?;
+        let mut entries = cred.gids.iter().copied().map(Who::Group).chain([Who::User(cred.uid)]);
+        if !entries.any(|who| acl.effective(who) == Some(EXECUTE)) {
             return Ok(found);
         }
 

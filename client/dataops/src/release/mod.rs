@@ -26,7 +26,7 @@ mod origins;
 mod partial;
 mod pending;
 mod pins;
-mod private;
+pub(crate) mod private;
 mod protect;
 mod prune;
 mod publish;

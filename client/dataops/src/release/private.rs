@@ -15,9 +15,19 @@ use super::Releases;
 use super::ledger::{Ledger, user_name};
 use crate::catalog::Catalog;
 use crate::dir::Dir;
-use crate::error::{At, Error, Result, optional};
+use crate::error::{At, Error, Result, optional, visible};
 use crate::path::split;
 use crate::task::detached;
+
+/// Whose shares of a directory above also open a path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Audience {
+    Everyone,
+    /// It is private.
+    Groups,
+    /// It is private, under a user's name.
+    Nobody,
+}
 
 /// Whether the catalog may describe a version.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,6 +56,18 @@ impl Releases {
         let catalog = Catalog::new(self.fs.clone());
         Ok(optional(self.is_private(path).await)? == Some(true) && !matches!(catalog.find(path).await, Ok(Some(_))))
     }
+}
+
+/// A path that the caller may not read counts as private.
+pub(crate) async fn audience(fs: &Fs, path: &str) -> Result<Audience> {
+    if visible(is_private(fs, path).await)? == Some(false) {
+        return Ok(Audience::Everyone);
+    }
+    Ok(if is_user(fs, namespace(path)).await? { Audience::Nobody } else { Audience::Groups })
+}
+
+fn namespace(path: &str) -> &str {
+    split(split(path).0.trim_end_matches('/')).1
 }
 
 async fn hide(ledger: Ledger) -> Result<()> {
@@ -103,7 +125,7 @@ fn reopened(attr: &Attr, mark: &[u8]) -> Acl {
 
 /// Admits the owner and, unless the parent directory has a user's name, the groups of `shared`.
 async fn close(dir: &Dir, shared: Option<&Acl>, user: &str) -> Result<()> {
-    let namespace = split(split(&dir.path).0.trim_end_matches('/')).1;
+    let namespace = namespace(&dir.path);
     let groups = shared.map(for_groups).filter(|acl| !acl.is_mode() && namespace != user);
     match groups {
         Some(acl) if !is_user(&dir.fs, namespace).await? => set_access(dir, &acl).await,

@@ -2,13 +2,15 @@
 
 use weft_client::fs::Fs;
 use weft_client::{Attr, Cred, Flags, Kind};
-use weft_core::access::{EXECUTE, Object, STICKY, WRITE, Who, verdict};
+use weft_core::access::{EXECUTE, Object, READ, STICKY, WRITE, Who, verdict};
 
 use super::grantee::{Resolver, Subject};
+use super::remove::end_absent;
 use super::rights::{Acls, is_open_to_all, is_private};
 use super::tree::{Node, POLICY_HINT, Sample, Walk};
 use super::{Access, Grantee, Report, passage};
 use crate::error::{Error, Result};
+use crate::release::private::{Audience, audience};
 
 /// Gives exactly this access to a tree, and to what is created in it later. Needs feature level 12.
 pub async fn share(fs: &Fs, path: &str, with: &[Grantee], access: Access) -> Result<Report> {
@@ -34,9 +36,16 @@ struct Grant {
 impl Grant {
     async fn run(&self, fs: &Fs) -> Result<Report> {
         let path = self.top.shown();
+        let demoted = self.demoted();
+        let mut reduced = Box::pin(self.former_writers(fs)).await?;
+        reduced.extend(&demoted);
+        Box::pin(end_absent(fs, &self.top, &reduced)).await?;
+
         let is_top_changed = self.top.store_top(fs, &|seen: &Attr| self.acls(&self.top, seen)).await?;
         let mut warnings = Box::pin(self.open_way(fs)).await?;
-        warnings.extend(self.demoted());
+        for Subject { name, .. } in demoted {
+            warnings.push(format!("{name} now only reads {path}, although one of its groups may write there"));
+        }
         warnings.extend(self.top.replacement_warning());
         if self.top.manifest().is_some() {
             warnings
@@ -61,6 +70,12 @@ impl Grant {
             if let Some(why) = self.exclusion(&node, &acls) {
                 left_out.add(format!("{}: {why}", node.shown()));
                 walk.skip(&node);
+                continue;
+            }
+            let outsiders = Box::pin(self.outsiders(fs, &node)).await?;
+            if !outsiders.is_empty() {
+                left_out.add(format!("{}: its owner has made it private", node.shown()));
+                walk.note(node.store(fs, &|seen: &Attr| self.acls_without(&outsiders, &node, seen)).await)?;
                 continue;
             }
 
@@ -114,23 +129,47 @@ impl Grant {
         Acls { access: access.with_mode(attr.mode), default }
     }
 
+    /// The grantees that a private repository does not admit, although it admits some colleagues.
+    async fn outsiders(&self, fs: &Fs, node: &Node) -> Result<Vec<Who>> {
+        let attr = &node.inode.found;
+        if !attr.flags().has(Flags::LEDGER) || attr.acl.is_none() || attr.mode & 0o007 != 0 {
+            return Ok(Vec::new());
+        }
+
+        let audience = audience(fs, &node.shown()).await?;
+        let acl = Acls::of(attr).access;
+        let is_admitted = |who: &Who| match (audience, who) {
+            (Audience::Everyone, _) | (Audience::Groups, Who::Group(_)) => true,
+            _ => acl.effective(*who).unwrap_or(0) & READ != 0,
+        };
+        Ok(self.subjects.iter().map(|subject| subject.who).filter(|who| !is_admitted(who)).collect())
+    }
+
+    /// The default ACL keeps their shares for when it is made public.
+    fn acls_without(&self, outsiders: &[Who], node: &Node, attr: &Attr) -> Acls {
+        let old = Acls::of(attr).access;
+        let Acls { access, default } = self.acls(node, attr);
+        Acls { access: outsiders.iter().fold(access, |acl, who| acl.with_entry(*who, old.effective(*who))), default }
+    }
+
     fn is_own(&self, attr: &Attr) -> bool {
         attr.uid == self.caller || (self.caller == 0 && attr.uid == self.top.inode.found.uid)
     }
 
-    /// Warns of the users whose new entry hides the right of one of their groups to write.
-    fn demoted(&self) -> Vec<String> {
+    /// The users whose new entry hides the right of one of their groups to write.
+    fn demoted(&self) -> Vec<&Subject> {
         let acl = Acls::of(&self.top.inode.found).access;
         let may_write = |gid: &u32| acl.effective(Who::Group(*gid)).unwrap_or(0) & WRITE != 0;
+        let is_writer = |each: &&Subject| matches!(each.who, Who::User(_)) && each.gids.iter().any(may_write);
+        self.subjects.iter().filter(|each| self.access == Access::Read && is_writer(each)).collect()
+    }
 
-        let mut warnings = Vec::new();
-        for Subject { name, who, gids } in &self.subjects {
-            if self.access == Access::Read && matches!(who, Who::User(_)) && gids.iter().any(may_write) {
-                let path = self.top.shown();
-                warnings.push(format!("{name} now only reads {path}, although one of its groups may write there"));
-            }
-        }
-        warnings
+    /// The new readers who could write to what this path has replaced.
+    async fn former_writers(&self, fs: &Fs) -> Result<Vec<&Subject>> {
+        let former = if self.access == Access::Read { self.top.predecessors(fs).await? } else { Vec::new() };
+        let could_write =
+            |who| former.iter().any(|attr| Acls::of(attr).access.effective(who).unwrap_or(0) & WRITE != 0);
+        Ok(self.subjects.iter().filter(|subject| could_write(subject.who)).collect())
     }
 
     fn is_named(&self, attr: &Attr) -> bool {

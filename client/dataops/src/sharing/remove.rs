@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use weft_client::fs::Fs;
 use weft_client::{Attr, Kind, Volume};
-use weft_core::access::{Who, owns};
+use weft_core::access::{READ, WRITE, Who, owns};
 
 use super::grantee::{Resolver, Subject};
 use super::rights::{Acls, is_private};
@@ -31,7 +31,7 @@ async fn remove(fs: &Fs, top: &Node, mut subjects: Vec<Subject>) -> Result<Repor
     let is_top_changed = top.store_top(fs, &|seen: &Attr| without(seen, &subjects)).await?;
     subjects.retain(|subject| subject.who != Who::Others);
 
-    Box::pin(end_absent(fs, top, &subjects)).await?;
+    Box::pin(end_absent(fs, top, &Vec::from_iter(&subjects))).await?;
 
     let caller = fs.client().effective_cred(fs.cred())?;
     let mut walk = Walk::below(fs, top);
@@ -80,11 +80,15 @@ async fn remove(fs: &Fs, top: &Node, mut subjects: Vec<Subject>) -> Result<Repor
     Ok(Report { path, changed: walk.changed + u64::from(is_top_changed), warnings })
 }
 
-/// A snapshot may have a share that the path lacks now, as after it was replaced. The cluster records the end of an
-/// entry, so this adds an empty one and removes it.
-async fn end_absent(fs: &Fs, top: &Node, subjects: &[Subject]) -> Result<()> {
+/// Ends rights that have no entry here: a snapshot's share, or a member's right to write. The cluster records the end of
+/// an entry, so this adds an empty one and removes it.
+pub(super) async fn end_absent(fs: &Fs, top: &Node, subjects: &[&Subject]) -> Result<()> {
     let present = Acls::of(&top.inode.found).access;
-    for subject in subjects.iter().filter(|subject| present.effective(subject.who).is_none()) {
+    // A caller could not remove its own empty entry.
+    let caller = Who::User(fs.client().effective_cred(fs.cred())?.uid);
+    let is_absent = |who: Who| who != caller && present.effective(who).unwrap_or(0) & (READ | WRITE) == 0;
+
+    for subject in subjects.iter().filter(|subject| is_absent(subject.who)) {
         for rights in [Some(0), None] {
             let change = |seen: &Attr| {
                 let Acls { access, default } = Acls::of(seen);

@@ -1,6 +1,7 @@
 //! The ACL of one path, by name.
 
 use serde::Serialize;
+use weft_client::Flags;
 use weft_client::fs::Fs;
 use weft_core::access::{EXECUTE, WRITE, Who, owns};
 
@@ -39,7 +40,10 @@ pub struct Share {
 pub async fn show(fs: &Fs, path: &str) -> Result<Sharing> {
     let top = Box::pin(Node::open(fs, path)).await?;
     let attr = &top.inode.found;
-    let acls = Acls::of(attr);
+    let mut acls = Acls::of(attr);
+    // That of a private repository has the shares for when it is made public.
+    acls.default.take_if(|_| attr.flags().has(Flags::LEDGER) && attr.mode & 0o007 == 0);
+
     let mut uids = vec![attr.uid];
     let mut gids = Vec::new();
     for acl in acls.default.iter().chain([&acls.access]) {

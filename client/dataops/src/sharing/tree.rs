@@ -7,12 +7,12 @@ use futures::StreamExt;
 use rustix::io::Errno;
 use weft_client::fs::{Entries, Fs};
 use weft_client::releases::MANIFEST;
-use weft_client::{Attr, Flags, Kind, Refusal, Resolved};
+use weft_client::{Attr, Flags, Ino, Kind, Refusal, Resolved};
 use weft_core::access::Acl;
 use weft_core::limits::MAX_ACL;
 
 use super::rights::{Acls, is_sealed};
-use crate::error::{At, Error, Result};
+use crate::error::{At, Error, Result, visible};
 use crate::path::{canonicalize, normalize};
 
 /// Follows a list of entries that could not be changed.
@@ -84,6 +84,33 @@ impl Node {
         let attr = &self.inode.found;
         let why = "gets the shares of its directory: give it a directory of its own";
         (attr.kind == Kind::File && !is_sealed(attr)).then(|| format!("a file that replaces {} {why}", self.shown()))
+    }
+
+    /// The attributes of the other inodes that have its path in snapshots, as far as the caller sees them.
+    pub(super) async fn predecessors(&self, fs: &Fs) -> Result<Vec<Attr>> {
+        let mut found = Vec::new();
+        let snapshots = Box::pin(self.inode.volume.snapshots(fs.cred())).await.at(&self.path);
+        let snapshots = visible(snapshots)?.unwrap_or_default();
+        if snapshots.is_empty() || is_sealed(&self.inode.found) {
+            return Ok(found);
+        }
+
+        let mut root = self.path.as_path();
+        let mut below = Vec::new();
+        while let Some((parent, name)) = root.parent().zip(root.file_name())
+            && fs.metadata(root).await?.ino != Ino::ROOT
+        {
+            below.insert(0, name);
+            root = parent;
+        }
+
+        for snapshot in snapshots {
+            let mut path = root.join(".snapshot").join(snapshot.name.to_string());
+            path.extend(&below);
+            let attr = visible(fs.symlink_metadata(path).await.map_err(Error::from))?;
+            found.extend(attr.filter(|attr| attr.ino != self.inode.found.ino));
+        }
+        Ok(found)
     }
 
     /// The path of its manifest, if it may be the top of a version.

@@ -84,7 +84,8 @@ impl<'a> Present<'a> {
                 // Only within one volume do the numbers tell that a namesake came earlier.
                 let namesakes = store::namesakes(self.view, volume, epoch, birth.ino, each)?;
                 for later in namesakes.into_iter().filter(|other| other.ino > birth.ino || volume != self.volume) {
-                    limits.extend(self.recorded(later)?);
+                    // Another inode's record only takes rights away.
+                    limits.extend(self.recorded(later)?.into_iter().filter(|(who, _)| mentions(inode, *who)));
                 }
             }
 
@@ -187,6 +188,10 @@ fn rights_of(acl: &Acl, who: Who) -> u8 {
 
 fn narrow(limits: &mut Limits, who: Who, limit: u8) {
     *limits.entry(who).or_insert(limit) &= limit;
+}
+
+fn mentions(inode: &Inode, who: Who) -> bool {
+    !is_named(who) || inode.acl.iter().chain(&inode.default_acl).any(|acl| acl.rights(who).is_some())
 }
 
 fn is_named(who: Who) -> bool {

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{access_acl, chain, demotes, is_named, rights_of};
+use super::{access_acl, chain, is_named, rights_of};
 use crate::access::guard::{Target, path_of, seen};
 use crate::access::{Acl, EXECUTE, READ, WRITE, Who};
 use crate::governance::hints::Birth;
@@ -25,7 +25,7 @@ const MAX_BUCKET: usize = 1024;
 /// The last rights of each entry that has ever lost some, by the volume in which they were set.
 pub(super) type Record = BTreeMap<(Who, VolumeId), u8>;
 
-/// Records a change of an access ACL, unless the record of a directory above covers it. `entry` is the inode's name, or empty.
+/// Records a change of an access ACL. `entry` is the inode's name, or empty.
 pub(crate) fn record(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, new: &Acl) -> Result<(), Fail> {
     // Without a snapshot, no older state exists.
     if tx.head.epoch.0 <= 1 {
@@ -35,18 +35,23 @@ pub(crate) fn record(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, n
     let space = tx.head.space;
     let birth = Birth { ino, time: before.btime };
     let mut record = read(&tx.out, space, birth)?;
-    let mut entries: Vec<Who> = record.keys().map(|(who, _)| *who).collect();
-    for (who, rights) in lost_rights(&access_acl(before), new) {
-        if !is_named(who) || !has_ended_above(tx, ino, who, rights)? {
-            entries.push(who);
-        }
-    }
+    let lost = lost_rights(&access_acl(before), new);
+    let entries: Vec<Who> = record.keys().map(|(who, _)| *who).chain(lost.keys().copied()).collect();
     if entries.is_empty() {
         return Ok(());
     }
 
     record.extend(entries.into_iter().map(|who| ((who, tx.volume), rights_of(new, who))));
     tx.out.put(keys::ended_shares(space, birth), codec::encode(&Vec::from_iter(record)));
+
+    // A lookup by path also finds the directories above.
+    let mut is_top = false;
+    for (who, rights) in lost {
+        is_top |= !is_named(who) || !has_ended_above(tx, ino, who, rights)?;
+    }
+    if !is_top {
+        return Ok(());
+    }
 
     let indexed = names::name_of(&tx.out, tx.volume, before.parent, ino)?;
     if let Some(name) = indexed.or(Name::parse(entry.clone()).ok()) {
@@ -108,15 +113,14 @@ fn has_ended_above(tx: &Tx<'_>, ino: Ino, who: Who, rights: u8) -> Result<bool, 
 }
 
 fn lost_rights(old: &Acl, new: &Acl) -> BTreeMap<Who, u8> {
-    let users = old.users().chain(new.users()).map(Who::User);
     let mut lost = BTreeMap::new();
-    for who in users.chain(old.groups().map(Who::Group)).chain([Who::OwningGroup, Who::Others]) {
+    for who in old.users().map(Who::User).chain(old.groups().map(Who::Group)).chain([Who::OwningGroup, Who::Others]) {
         let kept = rights_of(new, who);
         let had = match old.rights(who) {
             // An empty entry stands for a share that only an older state has.
             Some(0) if new.rights(who).is_none() => READ | WRITE,
-            None if demotes(new, who, kept) => WRITE,
-            _ => old.effective(who).unwrap_or(0),
+            _ if is_handed_over(old, new, who) => 0,
+            _ => rights_of(old, who),
         };
         // A passage is no share.
         let rights = had & !kept & if is_named(who) { READ | WRITE } else { READ | WRITE | EXECUTE };
@@ -129,4 +133,12 @@ fn lost_rights(old: &Acl, new: &Acl) -> BTreeMap<Who, u8> {
         lost.insert(Who::Mask, READ | WRITE | EXECUTE);
     }
     lost
+}
+
+/// A rollback undoes a hand-over, whose repetition then needs the leaver's entry.
+fn is_handed_over(old: &Acl, new: &Acl, who: Who) -> bool {
+    let has_successor = new.users().map(Who::User).any(|user| rights_of(new, user) & !rights_of(old, user) != 0);
+    let is_removed = matches!(who, Who::User(_)) && new.rights(who).is_none();
+    // Closing a directory to others also adds entries.
+    is_removed && has_successor && new.rights(Who::Others) == old.rights(Who::Others)
 }
