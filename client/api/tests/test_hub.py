@@ -486,6 +486,26 @@ def test_a_share_from_above_leaves_out_a_private_repository_that_has_colleagues(
     assert guest in weft("share", f"/models/{repo}")
 
 
+def test_a_share_of_one_version_opens_no_way_into_a_private_repository(api):
+    weft("mkdir", "-p", "/models")
+    weft("volume", "create", top := unique(), "--at", f"/models/{top}")
+    weft("share", f"/models/{top}", "--with", "g:ops", "--write")
+    weft("share", f"/models/{top}", "--with", "others", "--remove")
+    api.create_repo(repo := f"{top}/m", private=True)
+    api.upload_file(path_or_fileobj=b"1", path_in_repo="f", repo_id=repo)
+
+    said = weft("share", f"/models/{repo}/1", "--with", "g:audit", stderr=subprocess.STDOUT)
+    assert f"cannot reach it through /models/{repo}:" in said
+
+    api.update_repo_settings(repo, private=False)
+    weft("share", f"/models/{repo}/1", "--with", "g:audit")
+    weft("snapshot", "create", f"{top}@s")
+    api.update_repo_settings(repo, private=True)
+    weft("snapshot", "rollback", f"{top}@s", "--discard-releases", "--no-junction")
+    said = weft("share", f"/models/{repo}/1", "--with", "g:audit", stderr=subprocess.STDOUT)
+    assert f"cannot reach it through /models/{repo}:" in said
+
+
 def test_a_private_repository_is_private_in_an_empty_directory(api):
     repo = f"{unique()}/m"
     weft("mkdir", "-p", f"/models/{repo}")

@@ -29,7 +29,7 @@ impl Request<'_> {
         group.read(|view| self.query(view, ClientId(0), cred, &stat)).await?.0?;
 
         let (access, default) =
-            group.read_local(|view| ended_shares::restored_acls(view, self.volume, epoch, ino))??;
+            group.query(|view| ended_shares::restored_acls(view, self.volume, epoch, ino)).await??;
         Ok(GovernAnswer::Acls { access, default })
     }
 

@@ -212,3 +212,83 @@ fn a_single_guest_lists_a_shared_model() {
     admin.run("echo 1 >f; weft team init risk; weft model publish f /models/m; weft share /models/m --with u:gil");
     assert!(gil.run("weft model list /models").contains("/models/m"));
 }
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn a_passage_comes_back_only_with_a_share() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let olga = user(&admin, "olga", "--group ops");
+    let gil = user(&admin, "gil", "--group guests");
+    admin.run(
+        "echo 1 >f; weft team init risk; weft mkdir -p /datasets/a/b /datasets/kept; weft put f /datasets/a/f
+        weft share /datasets/a/b --with g:ops --with u:gil; weft share /datasets/kept --with u:gil
+        weft snapshot create datasets@s; weft share /datasets/a/b --with g:ops --with u:gil --remove",
+    );
+
+    for undo in ["weft rm -r /datasets/a; weft restore /datasets/a", "weft snapshot rollback datasets@s"] {
+        admin.run(undo);
+        olga.fails("weft stat /datasets/a", "permission denied");
+        gil.fails("weft stat /datasets/a/f", "permission denied");
+        gil.run("weft ls /datasets/kept");
+    }
+
+    admin.run(
+        "weft mkdir -p /models/a/b; weft share /models/a/b --with g:ops; weft snapshot create models@s
+        weft rm -r /models/a; weft restore /models/a",
+    );
+    olga.run("weft ls /models/a/b");
+
+    admin.run(
+        "weft mkdir -p /experiments/by-name /experiments/7; weft snapshot create experiments@s
+        weft volume clone experiments@s c; weft share /c/7 --with g:ops; weft volume promote c",
+    );
+    olga.run("weft ls /experiments/7");
+    olga.fails("weft stat /experiments/by-name/absent", "no such entry");
+}
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn a_passage_lasts_exactly_as_long_as_its_share() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let olga = user(&admin, "olga", "--group ops");
+    admin.run("weft team init risk");
+
+    admin.run(
+        "weft volume create nested --at /datasets/nested; weft share /datasets/nested --with others --remove
+        weft snapshot create datasets@s
+        weft share /datasets/nested --with g:ops; weft snapshot create datasets@t
+        weft snapshot rollback datasets@s --keep kept; weft volume promote kept --as datasets",
+    );
+    olga.run("weft ls /datasets/nested");
+    admin.run("weft share /datasets/nested --with g:ops --remove; weft snapshot rollback datasets@t");
+    olga.fails("weft stat /datasets/absent", "permission denied");
+    admin.run(
+        "weft mkdir -p /datasets/a/b; weft share /datasets/a/b --with g:ops; weft snapshot create datasets@u
+        weft rm -r /datasets/a; weft snapshot rollback datasets@u",
+    );
+    olga.run("weft ls /datasets/a/b");
+
+    // The passage to a deleted share holds no other open.
+    admin.run("weft rm -r /datasets/a/b; weft share /datasets/nested --with g:ops --remove");
+    olga.fails("weft stat /datasets/a", "permission denied");
+
+    admin.run(
+        "weft mkdir -p /models/a/b; weft share /models/a --with g:ops; weft snapshot create models@s
+        weft share /models/a --with g:ops --remove; weft share /models/a/b --with g:ops
+        weft rm -r /models/a; weft restore /models/a; weft mkdir /models/a/new",
+    );
+    olga.fails("weft stat /models/a/new/absent", "permission denied");
+
+    // Her group's passage and an open directory are on the way.
+    admin.run(
+        "umask 022; weft volume create v; weft mkdir -p /v/open/own /v/group
+        weft share /v --with g:risk --write; weft share /v --with others --remove
+        weft share /v/group --with g:ops; weft share /v/open/own --with u:olga
+        weft snapshot create v@s; weft share /v/group --with g:ops --remove; weft snapshot rollback v@s",
+    );
+    olga.run("weft ls /v/open/own");
+    admin.run("weft share /v/open/own --with u:olga --remove");
+    olga.fails("weft stat /v/absent", "permission denied");
+}

@@ -9,7 +9,7 @@ use weft_client::fs::Fs;
 use weft_client::{Attr, Refusal, SetAttr, XattrMode, XattrName};
 use weft_core::access::group_gids::GROUP_GIDS;
 use weft_core::access::unshared::PRIVATE_XATTR;
-use weft_core::access::{Acl, Who, owns};
+use weft_core::access::{Acl, EXECUTE, Who, owns};
 
 use super::Releases;
 use super::ledger::{Ledger, user_name};
@@ -126,7 +126,9 @@ fn reopened(attr: &Attr, mark: &[u8]) -> Acl {
 /// Admits the owner and, unless the parent directory has a user's name, the groups of `shared`.
 async fn close(dir: &Dir, shared: Option<&Acl>, user: &str) -> Result<()> {
     let namespace = namespace(&dir.path);
-    let groups = shared.map(for_groups).filter(|acl| !acl.is_mode() && namespace != user);
+    let groups = shared
+        .map(|acl| for_groups(acl, dir.attr.default_acl.as_ref()))
+        .filter(|acl| !acl.is_mode() && namespace != user);
     match groups {
         Some(acl) if !is_user(&dir.fs, namespace).await? => set_access(dir, &acl).await,
         _ => set_access(dir, &Acl::from_mode(0o700)).await,
@@ -192,9 +194,11 @@ pub(super) async fn make_private(parent: &Dir, name: &str, user: &str) -> Result
     Ok(())
 }
 
-/// Admits the owner, and the groups that an ACL has from `weft share`.
-fn for_groups(shared: &Acl) -> Acl {
+/// Admits the owner, and the groups that an ACL has from `weft share`. A guest's passage would lead to the versions.
+fn for_groups(shared: &Acl, default: Option<&Acl>) -> Acl {
+    let is_inherited = |who: Who| default.is_some_and(|acl| acl.effective(who).is_some());
     let groups = shared.groups().filter(|gid| GROUP_GIDS.contains(gid)).map(Who::Group);
+    let groups = groups.filter(|who| shared.effective(*who) != Some(EXECUTE) || is_inherited(*who));
     groups.fold(Acl::from_mode(0o700), |acl, group| acl.with_entry(group, shared.effective(group)))
 }
 

@@ -1,8 +1,8 @@
 //! Adds ACL entries to a tree.
 
 use weft_client::fs::Fs;
-use weft_client::{Attr, Cred, Flags, Kind};
-use weft_core::access::{EXECUTE, Object, READ, STICKY, WRITE, Who, verdict};
+use weft_client::{Attr, Flags, Kind};
+use weft_core::access::{READ, STICKY, WRITE, Who};
 
 use super::grantee::{Resolver, Subject};
 use super::remove::end_absent;
@@ -198,33 +198,9 @@ impl Grant {
 
     /// Opens [passages](passage) in the directories above. Returns warnings of those, and of the remaining obstacles.
     async fn open_way(&self, fs: &Fs) -> Result<Vec<String>> {
-        let names = match self.top.path.parent() {
-            Some(parent) => Box::pin(passage::experiment_names(fs, parent)).await?,
-            None => None,
-        };
-        let mut way: Vec<_> = self.top.path.ancestors().skip(1).collect();
-        way.extend(names.as_ref().map(|names| names.path.as_path()));
-
         let mut found = Vec::new();
-        for dir in way {
-            let attr = fs.metadata(dir).await?;
-            for subject in &self.subjects {
-                // No inode has the id `u32::MAX`.
-                let uid = if let Who::User(uid) = subject.who { uid } else { u32::MAX };
-                let cred = Cred { uid, gid: u32::MAX, gids: subject.gids.clone(), ..Cred::default() };
-                if verdict(&cred, Object::from(&attr), EXECUTE).is_allowed() {
-                    continue;
-                }
-
-                let is_opened = Box::pin(passage::open(fs, dir, &self.top.path, subject.who)).await?;
-                let name = &subject.name;
-                let dir = dir.display();
-                if is_opened {
-                    found.push(format!("{name} cannot list {dir}, but now reaches the entries that admit it by name"));
-                } else {
-                    found.push(format!("{name} cannot reach it through {dir}: `weft share {dir} --with {name}`"));
-                }
-            }
+        for subject in &self.subjects {
+            found.extend(Box::pin(passage::open_way(fs, &self.top.path, subject)).await?);
         }
 
         if self.access == Access::Write && self.top.inode.found.mode & STICKY != 0 {

@@ -24,7 +24,7 @@ pub(super) const MODELS: &str = "models";
 /// Holds the markers of [`super::claim`].
 pub(super) const REQUESTS: &str = ".requests";
 pub(crate) const DOCUMENT: &str = "experiment.json";
-pub(crate) const BY_NAME: &str = "by-name";
+pub(crate) const BY_NAME: &str = weft_core::access::teams::EXPERIMENT_NAMES;
 const DEFAULT_NAME: &str = "Default";
 const MAX_TAG_CHARS: usize = 20_000;
 const MAX_LOCATION_CHARS: usize = 2048;

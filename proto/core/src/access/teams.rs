@@ -17,6 +17,9 @@ use crate::namespace::switch::{Source, Switch};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 
+/// The directory beside the experiments that has their names. A guest of one experiment needs a passage there.
+pub const EXPERIMENT_NAMES: &str = "by-name";
+
 const ALL: u8 = READ | WRITE | EXECUTE;
 const PUBLIC: u16 = STICKY | WRITE as u16;
 /// Bounds a walk to the root.

@@ -6,6 +6,7 @@
 //! - For an inode that still exists, it merely names the entries, and the present ACL has their limits.
 //! - An inode that is gone also follows the records of those that took its path later, such as a restored copy.
 
+mod passages;
 mod store;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,8 +69,15 @@ impl<'a> Present<'a> {
         Ok(Present { view, layers: seen(view, volume, None)?, volume, space, was_mirror, was_swapped, uids })
     }
 
-    /// The ACLs of an inode in another volume or snapshot of the space, without the shares that have ended.
+    /// The ACLs of an inode in another volume or snapshot of the space, without the shares that have ended, and
+    /// the passages to those.
     pub(super) fn limit(&self, volume: VolumeId, epoch: Option<Epoch>, ino: Ino) -> Result<Acls, Fail> {
+        let acls = self.without_ended(volume, epoch, ino)?;
+        let dead_ends = self.dead_ends(volume, epoch, ino, &acls)?;
+        Ok((dead_ends.into_iter().fold(acls.0, |acl, who| acl.with_entry(who, None)), acls.1))
+    }
+
+    fn without_ended(&self, volume: VolumeId, epoch: Option<Epoch>, ino: Ino) -> Result<Acls, Fail> {
         let theirs = chain(&seen(self.view, volume, epoch)?, volume, ino)?;
         let (_, inode) = &theirs[0];
         let (depth, ours) = self.nearest(&theirs)?;
@@ -105,7 +113,14 @@ impl<'a> Present<'a> {
         };
         let own = access_acl(anchor);
         let inherited = anchor.default_acl.as_ref().unwrap_or(&own);
-        let default = inode.default_acl.clone().map(|acl| limited(acl, inode.kind, &limits_under(inherited)));
+        let default = inode.default_acl.clone().map(|acl| {
+            // No new entry inherits the passage that remains of a share.
+            let mut limits = limits_under(inherited);
+            for who in named(&acl).filter(|who| acl.rights(*who) != Some(EXECUTE)) {
+                limits.entry(who).and_modify(|limit| *limit = if *limit == EXECUTE { 0 } else { *limit });
+            }
+            limited(acl, inode.kind, &limits)
+        });
 
         let limits = limits_under(if depth == 0 { &own } else { inherited });
         let mut access = limited(access_acl(inode), inode.kind, &limits);
@@ -121,11 +136,16 @@ impl<'a> Present<'a> {
         let record = store::read(self.view, self.space, inode)?;
         let mut limits = Vec::new();
         for (&(who, volume), limit) in &record {
-            if self.was_swapped || volume <= self.volume {
+            if self.follows(volume) {
                 limits.push((who, *record.get(&(who, self.volume)).unwrap_or(limit)));
             }
         }
         Ok(limits)
+    }
+
+    /// Whether the records that a volume has written count here.
+    fn follows(&self, volume: VolumeId) -> bool {
+        self.was_swapped || volume <= self.volume
     }
 
     /// The position of the first of these inodes that exists here, and its chain here.
@@ -196,6 +216,10 @@ fn mentions(inode: &Inode, who: Who) -> bool {
 
 fn is_named(who: Who) -> bool {
     matches!(who, Who::User(_) | Who::Group(_))
+}
+
+fn named(acl: &Acl) -> impl Iterator<Item = Who> {
+    acl.users().map(Who::User).chain(acl.groups().map(Who::Group))
 }
 
 /// Whether a user's new entry with these rights hides the right of a group to write.

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{access_acl, chain, is_named, rights_of};
+use super::{access_acl, chain, is_named, named, rights_of};
 use crate::access::guard::{Target, path_of, seen};
 use crate::access::{Acl, EXECUTE, READ, WRITE, Who};
 use crate::governance::hints::Birth;
@@ -24,6 +24,11 @@ const MAX_BUCKET: usize = 1024;
 
 /// The last rights of each entry that has ever lost some, by the volume in which they were set.
 pub(super) type Record = BTreeMap<(Who, VolumeId), u8>;
+/// A record as it is stored, with the closed passages among its entries.
+type Stored = Vec<((Who, VolumeId), u8)>;
+
+/// In the place of rights: a [passage](super::passages) was closed, which limits no share.
+const CLOSED_PASSAGE: u8 = 0x80;
 
 /// Records a change of an access ACL. `entry` is the inode's name, or empty.
 pub(crate) fn record(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, new: &Acl) -> Result<(), Fail> {
@@ -34,15 +39,19 @@ pub(crate) fn record(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, n
 
     let space = tx.head.space;
     let birth = Birth { ino, time: before.btime };
-    let mut record = read(&tx.out, space, birth)?;
-    let lost = lost_rights(&access_acl(before), new);
+    let old = access_acl(before);
+    let (mut record, mut passages) = parts(stored(&tx.out, space, birth)?);
+    let closed = named(&old).filter(|who| old.rights(*who) == Some(EXECUTE) && new.rights(*who).unwrap_or(0) == 0);
+    passages.extend(closed.map(|who| ((who, tx.volume), CLOSED_PASSAGE)));
+
+    let lost = lost_rights(&old, new);
     let entries: Vec<Who> = record.keys().map(|(who, _)| *who).chain(lost.keys().copied()).collect();
-    if entries.is_empty() {
+    if entries.is_empty() && passages.is_empty() {
         return Ok(());
     }
 
     record.extend(entries.into_iter().map(|who| ((who, tx.volume), rights_of(new, who))));
-    tx.out.put(keys::ended_shares(space, birth), codec::encode(&Vec::from_iter(record)));
+    tx.out.put(keys::ended_shares(space, birth), codec::encode(&Stored::from_iter(record.into_iter().chain(passages))));
 
     // A lookup by path also finds the directories above.
     let mut is_top = false;
@@ -62,8 +71,21 @@ pub(crate) fn record(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, n
 }
 
 pub(super) fn read(view: &dyn View, space: SpaceId, inode: Birth) -> Result<Record, ViewError> {
-    let stored: Option<Vec<((Who, VolumeId), u8)>> = records::get(view, &keys::ended_shares(space, inode))?;
-    Ok(stored.into_iter().flatten().collect())
+    Ok(parts(stored(view, space, inode)?).0)
+}
+
+/// The passages of a directory that were ever closed, each with the volume in which that happened.
+pub(super) fn closed_passages(view: &dyn View, space: SpaceId, dir: Birth) -> Result<Vec<(Who, VolumeId)>, ViewError> {
+    Ok(parts(stored(view, space, dir)?).1.into_keys().collect())
+}
+
+fn stored(view: &dyn View, space: SpaceId, inode: Birth) -> Result<Stored, ViewError> {
+    Ok(records::get(view, &keys::ended_shares(space, inode))?.unwrap_or_default())
+}
+
+/// The shares and the passages.
+fn parts(stored: Stored) -> (Record, Record) {
+    stored.into_iter().partition(|(_, rights)| *rights != CLOSED_PASSAGE)
 }
 
 /// The inodes that got a record while they had the path of this one. In doubt, all files of its directory count.
@@ -114,7 +136,7 @@ fn has_ended_above(tx: &Tx<'_>, ino: Ino, who: Who, rights: u8) -> Result<bool, 
 
 fn lost_rights(old: &Acl, new: &Acl) -> BTreeMap<Who, u8> {
     let mut lost = BTreeMap::new();
-    for who in old.users().map(Who::User).chain(old.groups().map(Who::Group)).chain([Who::OwningGroup, Who::Others]) {
+    for who in named(old).chain([Who::OwningGroup, Who::Others]) {
         let kept = rights_of(new, who);
         let had = match old.rights(who) {
             // An empty entry stands for a share that only an older state has.
