@@ -91,6 +91,9 @@ fn a_policy_holds_on_mounts_and_in_snapshots_clones_mirrors_and_releases() {
     );
 
     admin.run("weft team init crew");
+    for (filter, warns) in [("", true), ("--path /", true), ("--path /data/risk/f", true), ("--path /models", false)] {
+        assert_eq!(admin.run(&format!("weft audit {filter} 2>&1")).contains("is mirrored"), warns, "{filter}");
+    }
     away.run("weft mirror create --from home:models --to models --wait");
     assert_eq!(away.json("weft team init crew --json")["models"], "/crew-models");
 

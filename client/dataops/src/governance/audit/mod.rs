@@ -3,6 +3,7 @@
 mod follow;
 mod matcher;
 mod merge;
+mod mirrors;
 mod subject;
 mod unnamed;
 mod unplaced;
@@ -153,9 +154,7 @@ pub async fn search(fs: &Fs, filter: &Filter) -> Result<Findings> {
     if !standbys.sites.is_empty() {
         warnings.push(warnings::STANDBYS);
     }
-    if let Some(anchor) = selector.subject.as_ref().and_then(|subject| subject.anchor.as_ref())
-        && Box::pin(anchor.is_mirrored(fs)).await?
-    {
+    if Box::pin(mirrors::any(fs, selector.subject.as_deref())).await? {
         warnings.push(warnings::MIRRORED);
     }
     if standbys.deferred >= RING_EVENTS {

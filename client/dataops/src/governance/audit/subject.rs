@@ -5,7 +5,7 @@ use weft_client::{Attr, Flags, Ino, Kind, SpaceId, VolumeId};
 use weft_core::governance::audit::InodeId;
 
 use super::warnings;
-use crate::error::{Result, visible};
+use crate::error::Result;
 use crate::locate::{Outage, Route};
 use crate::path::{canonicalize, components, join, split};
 use crate::release::Ref;
@@ -81,12 +81,6 @@ impl Subject {
 }
 
 impl Anchor {
-    /// Whether its volume is a mirror, or has one. Only a user who is no governor may be denied that.
-    pub(super) async fn is_mirrored(&self, fs: &Fs) -> Result<bool> {
-        let ask = async { Ok(fs.client().volume_by_id(self.volume).await?.mirror_state(fs.cred()).await?) };
-        Ok(visible(ask.await)?.is_some_and(|state| state.target.is_some() || !state.followers.is_empty()))
-    }
-
     /// `None` for a whole snapshot, which only its path tells from its volume.
     async fn at(fs: &Fs, mut path: &str) -> Result<Option<Anchor>> {
         let resolved = fs.locate(path).await?;

@@ -30,4 +30,4 @@ pub(super) const UNPLACED: &str = "some files of this volume were read after the
 pub(super) const FROM_COPY: &str = "this cluster was restored, or has taken over in a failover: \
     what happened at the original after the copy is recorded only there, and in its later backups";
 pub(super) const MIRRORED: &str =
-    "this volume is mirrored, and reads at another site are recorded only there: search each of those too";
+    "a volume in this search is mirrored, and reads at another site are recorded only there: search each of those too";
