@@ -118,14 +118,15 @@ impl Ledger {
         reason: Option<&str>,
         plan: &mut ErasePlan,
     ) -> Result<Option<Volume>> {
-        let (volume, copies) = match self.erase_copies(path, search, reason).await {
-            Err(error) if is_out_of_reach(&error) => {
-                plan.holders.push(Holder { kind: HolderKind::Input, name: path.into() });
-                plan.leave(format!("any copies in {path} stay until they are deleted: {error}"));
-                return Ok(None);
-            }
-            searched => searched?,
-        };
+        let (volume, copies) =
+            match self.erase_copies(experiment_of(path).unwrap_or_default(), path, search, reason).await {
+                Err(error) if is_out_of_reach(&error) => {
+                    plan.holders.push(Holder { kind: HolderKind::Input, name: path.into() });
+                    plan.leave(format!("any copies in {path} stay until they are deleted: {error}"));
+                    return Ok(None);
+                }
+                searched => searched?,
+            };
         self.list_holders(volume.id(), &copies, plan).await?;
 
         if !search.is_source {
@@ -155,13 +156,15 @@ impl Ledger {
         Ok(Some(volume))
     }
 
-    async fn erase_copies(
+    /// The leader follows `path` from `above`, or from a directory above that.
+    pub(super) async fn erase_copies(
         &self,
+        above: &str,
         path: &str,
         search: &mut CopySearch,
         reason: Option<&str>,
     ) -> Result<(Volume, RunCopies)> {
-        let (volume, dir, rest) = self.approach(experiment_of(path).unwrap_or_default(), path).await?;
+        let (volume, dir, rest) = self.approach(above, path).await?;
         search.dir = dir;
         search.path = rest;
 

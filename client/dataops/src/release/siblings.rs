@@ -4,19 +4,20 @@
 //! each release's files, and only the manifests of the matches are read.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-use weft_client::erasures::VersionTrace;
-use weft_client::site;
+use weft_client::erasures::{CopySearch, VersionTrace};
 use weft_client::strict::Product;
+use weft_client::{SpaceId, site};
 use weft_core::access::guard::is_boilerplate;
 use weft_core::governance::hints::Birth;
 
+use super::run_copy::is_out_of_reach;
 use super::{Content, ErasePlan, Holder, HolderKind, Ledger, Manifest};
 use crate::error::Result;
 use crate::locate::{Outage, Route, find_paths};
-use crate::path::{split, without_snapshot};
+use crate::path::{join, split, without_snapshot};
 
 /// The erased version.
 struct Erased {
@@ -27,6 +28,17 @@ struct Erased {
     fingerprints: BTreeSet<u64>,
     /// The directories of the runs and logged models that made it.
     makers: BTreeSet<String>,
+    /// The space in which each of those is or was.
+    spaces: Vec<SpaceId>,
+}
+
+/// The erased version and its makers, as one volume has them.
+struct Originals {
+    births: BTreeSet<String>,
+    /// Those of the makers.
+    places: BTreeSet<PathBuf>,
+    /// The births of all products, if a maker of this space is not among them.
+    others: Option<BTreeSet<String>>,
 }
 
 /// The part of [`Product::inputs`] that describes a release's files.
@@ -44,7 +56,11 @@ impl Ledger {
     pub(super) async fn list_siblings(&self, trace: &VersionTrace, makers: &BTreeSet<String>, plan: &mut ErasePlan) {
         let files: BTreeSet<(u64, u64)> = trace.files.iter().flatten().copied().collect();
         let fingerprints = files.iter().map(|(_, hash)| *hash >> 16).collect();
-        let erased = Erased { tree: trace.tree, files, fingerprints, makers: makers.clone() };
+        let mut erased = Erased { tree: trace.tree, files, fingerprints, makers: makers.clone(), spaces: Vec::new() };
+        for maker in makers {
+            // The search for the files in it has reported any failure.
+            erased.spaces.extend(Box::pin(self.approach(maker, maker)).await.map(|(volume, ..)| volume.info().space));
+        }
 
         let volumes = self.fs.client().volumes().await;
         let mut volumes = match volumes {
@@ -66,10 +82,10 @@ impl Ledger {
 
     async fn list_siblings_in(&self, volume: &site::Volume, erased: &Erased, plan: &mut ErasePlan) -> Result<()> {
         let mut candidates = self.fs.client().products(self.fs.cred(), volume).await?;
-        let makers = candidates.iter().filter(|product| erased.is_maker(product)).map(|product| product.dir);
-        let originals: BTreeSet<String> = makers.chain(erased.tree).map(|birth| birth.to_string()).collect();
-        let is_copy = |product: &Product| erased.is_restored_as(product, &originals);
-        candidates.retain(|product| erased.may_share_with(product) || is_copy(product));
+        let originals = Originals::among(&candidates, volume.space, erased);
+        let is_copy = |product: &Product| originals.has_copy(erased, product);
+        candidates
+            .retain(|product| erased.may_share_with(product) || is_copy(product) || originals.may_have_copy(product));
         if candidates.is_empty() {
             return Ok(());
         }
@@ -79,12 +95,22 @@ impl Ledger {
 
         let mut unnamed = 0_usize;
         for product in candidates {
-            let dir = match tops.get(&volume.id) {
-                Some(top) => top.shown(&Route::parse(&product.path)),
-                None => format!("{}:{}", volume.name, product.path),
+            let shown = |path: &str| match tops.get(&volume.id) {
+                Some(top) => top.shown(&Route::parse(path)),
+                None => format!("{}:{path}", volume.name),
             };
+            let dir = shown(&product.path);
             if is_copy(&product) {
                 plan.leave(format!("the restored copy {dir} stays until it is deleted, with its snapshots"));
+                continue;
+            }
+            if originals.may_have_copy(&product)
+                && Box::pin(self.may_hold(&shown(without_snapshot(&product.path)), erased)).await?
+            {
+                plan.leave(format!("the restored copy {dir} may be of its removed run: delete it, with its snapshots"));
+                continue;
+            }
+            if !erased.may_share_with(&product) {
                 continue;
             }
 
@@ -110,25 +136,71 @@ impl Ledger {
         }
         Ok(())
     }
+
+    /// Whether a copy may have one of the erased files. The leader searches only artifacts, so any other is in doubt.
+    async fn may_hold(&self, dir: &str, erased: &Erased) -> Result<bool> {
+        if !dir.starts_with('/') {
+            return Ok(true);
+        }
+
+        let mut search = CopySearch::default();
+        search.files = erased.files.iter().copied().collect();
+        match self.erase_copies(split(dir).0, &join(dir, "artifacts"), &mut search, None).await {
+            Ok((_, found)) => Ok(!found.holders.is_empty() || !found.rewritten.is_empty() || !found.has_other_files),
+            Err(error) if is_out_of_reach(&error) => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl Originals {
+    fn among(products: &[Product], space: SpaceId, erased: &Erased) -> Originals {
+        let makers: Vec<&Product> = products.iter().filter(|product| erased.is_maker(product)).collect();
+        let births = makers.iter().map(|product| product.dir).chain(erased.tree).map(|birth| birth.to_string());
+
+        // A product's path begins at the root of its volume, and that of a copy may be a shorter suffix.
+        let mut places = BTreeSet::new();
+        for maker in &erased.makers {
+            let suffixes =
+                makers.iter().map(|product| place(product)).filter(|place| Path::new(maker).ends_with(place));
+            places.extend(suffixes.max_by_key(|place| place.as_os_str().len()).map(Path::to_path_buf));
+        }
+
+        let has_lost_maker = places.len() < erased.spaces.iter().filter(|its| **its == space).count();
+        let others = has_lost_maker.then(|| products.iter().map(|product| product.dir.to_string()).collect());
+        Originals { births: births.collect(), places, others }
+    }
+
+    /// A copy has a mark, or its original's id in another place. Those inside a maker are erased with the version.
+    fn has_copy(&self, erased: &Erased, product: &Product) -> bool {
+        let is_marked = original_of(product).is_some_and(|birth| self.births.contains(&birth));
+        (is_marked || erased.is_maker(product)) && !self.is_inside(product)
+    }
+
+    /// Whether a product is a copy of something that is gone, as a maker may be.
+    fn may_have_copy(&self, product: &Product) -> bool {
+        let Some(others) = &self.others else { return false };
+        original_of(product).is_some_and(|birth| !others.contains(&birth)) && !self.is_inside(product)
+    }
+
+    fn is_inside(&self, product: &Product) -> bool {
+        place(product).ancestors().any(|dir| self.places.contains(dir))
+    }
+}
+
+/// Its live path, relative to the root of its volume.
+fn place(product: &Product) -> &Path {
+    Path::new(without_snapshot(&product.path).trim_start_matches('/'))
+}
+
+fn original_of(product: &Product) -> Option<String> {
+    serde_json::from_str::<Summary>(&product.inputs).ok()?.copy_of
 }
 
 impl Erased {
     /// Whether it has the id of one of the makers.
     fn is_maker(&self, product: &Product) -> bool {
         self.makers.iter().any(|maker| split(maker).1 == split(&product.path).1)
-    }
-
-    /// A copy has a mark, or its original's id in another place. Those inside a maker are erased with the version.
-    fn is_restored_as(&self, product: &Product, originals: &BTreeSet<String>) -> bool {
-        let original = serde_json::from_str::<Summary>(&product.inputs).ok().and_then(|summary| summary.copy_of);
-        if !self.is_maker(product) && original.is_none_or(|birth| !originals.contains(&birth)) {
-            return false;
-        }
-
-        // A product's path begins at the root of its volume.
-        let is_maker_at = |dir: &Path| self.makers.iter().any(|maker| Path::new(maker).ends_with(dir));
-        let below = Path::new(without_snapshot(&product.path).trim_start_matches('/'));
-        !below.ancestors().any(|dir| dir.file_name().is_some() && is_maker_at(dir))
     }
 
     fn may_share_with(&self, product: &Product) -> bool {

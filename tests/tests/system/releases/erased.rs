@@ -239,12 +239,24 @@ fn an_erasure_names_the_restored_copies_of_its_run_and_repeats_its_siblings() {
     admin.run(&format!(
         "weft volume create v; weft mkdir -p {run}/artifacts; seq 9999 >f; weft put f {run}/artifacts/weights
         echo '{{}}' | weft put - {run}/run.json; weft model publish weft:{run}/artifacts /v/m; weft snapshot create v@s
-        weft restore {run} --to /v/marked; weft restore /v/7 --to /v/whole"
+        weft restore {run} --to /v/marked; weft restore /v/7 --to /v/whole
+        weft restore {run} --to /v/$(basename {run})"
     ));
-    for copy in ["/v/marked", "/v/whole/runs/"] {
+    for copy in ["/v/marked", "/v/whole/runs/", "/v/00000007"] {
         admin.fails("weft model erase /v/m@1 --reason asked", &format!("the restored copy {copy}"));
     }
-    admin.run("weft rm -r /v/marked /v/whole; weft model erase /v/m@1 --reason asked");
+    admin.run(&format!("weft rm -r /v/marked /v/whole /v/$(basename {run}); weft model erase /v/m@1 --reason asked"));
+
+    // Both runs are gone, and only one has made the version.
+    admin.run(
+        "weft volume create w; for n in 7 8; do run=/w/$n/runs/0000000$n$(printf %024d 1); seq ${n}000 >f
+            weft mkdir -p $run/artifacts; weft put f $run/artifacts/weights; echo '{}' | weft put - $run/run.json
+            weft model publish weft:$run/artifacts /w/m; weft snapshot create w@s
+            weft restore $run --to /w/copy$n; weft rm -r $run; weft snapshot delete w@s
+        done",
+    );
+    admin.fails("weft model erase /w/m@1 --reason asked", "the restored copy /w/copy7");
+    admin.run("weft rm -r /w/copy7; weft model erase /w/m@1 --reason asked");
 
     admin.run(
         "seq 5 >g; weft dataset publish g /v/a; weft dataset publish g /v/b; weft dataset erase /v/a@1 --reason asked",
