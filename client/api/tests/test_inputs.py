@@ -28,6 +28,7 @@ def loans(tmp_path_factory):
         weft(kind, "publish", rows, f"/{kind}s/deleted", "--input", "/datasets/loans@1")
         weft(kind, "retire", f"/{kind}s/deleted@1")
         weft(kind, "delete", f"/{kind}s/deleted")
+    weft("mkdir", "/datasets/crew")
 
 
 def log(client, run, source_type, source):
@@ -57,6 +58,14 @@ def log(client, run, source_type, source):
         ("local", {"uri": "weft:///datasets/deleted@1"}),
         ("local", {"uri": "models:/deleted@champion"}),
         ("local", {"uri": "mlflow-artifacts:/models/pruned/1"}),
+        ("hugging_face", {"path": "crew/deleted"}),
+        ("local", {"uri": "/mnt/lake/deleted/2/features.csv"}),
+        ("local", {"uri": f"runs:/{1:032}/rows.csv"}),
+        ("local", {"uri": "/mnt/datasets/deleted/@latest/rows.csv"}),
+        ("local", {"uri": "/mnt/lake/risk/raw/moved.csv"}),
+        ("s3", {"uri": "s3://lake/deleted/all.csv"}),
+        ("s3", {"uri": "s3://risk/deleted/all.csv"}),
+        ("local", {"uri": "weft:///deleted/all.csv"}),
     ],
 )
 def test_a_run_inherits_from(ada, client, run, source_type, source):
@@ -65,17 +74,35 @@ def test_a_run_inherits_from(ada, client, run, source_type, source):
         ada.use().get_run(run)
 
 
-def test_a_removed_run_passes_on_policies_as_a_precaution(ada, client, experiment, run):
+@pytest.mark.parametrize("below", ["runs", ""])
+@pytest.mark.parametrize("uri", ["runs:/{id}/rows.csv", "/mnt/{experiment}/runs/{id}/artifacts/rows.csv"])
+def test_a_removed_run_passes_on_policies_as_a_precaution(ada, client, run, below, uri):
+    experiment = client.create_experiment(unique())
     removed = client.create_run(experiment).info.run_id
-    weft("rm", "-r", f"/experiments/{experiment}/runs/{removed}")
-    log(client, run, "local", {"uri": f"runs:/{removed}/rows.csv"})
+    weft("rm", "-r", f"/experiments/{experiment}/{below}")
+    log(client, run, "local", {"uri": uri.format(id=removed, experiment=experiment)})
     with refused(DENIED):
         ada.use().get_run(run)
+
+
+def test_open_data_that_is_removed_after_it_was_logged_leaves_a_version_open(ada, ours, client, name, run, tmp_path):
+    (weights := tmp_path / "weights").write_text("1")
+    weft("put", weights, "/lake/scratch.csv")
+    log(client, run, "s3", {"uri": "s3://lake/scratch.csv"})
+    weft("rm", "/lake/scratch.csv")
+
+    client.log_artifact(run, weights, "model")
+    ours.post("model-versions/create", name=name, source=f"runs:/{run}/model")
+    assert ada.use().get_model_version(name, "1").run_id == run
 
 
 def test_open_and_outside_data_leave_a_run_open(ada, client, run):
     log(client, run, "hugging_face", {"path": "stanfordnlp/imdb", "data_files": "train.csv"})
     log(client, run, "hugging_face", {"path": "/datasets/open@1"})
+    log(client, run, "s3", {"uri": "s3://elsewhere/datasets/other/all.csv"})
+    log(client, run, "http", {"url": "https://example.org/datasets/other/all.csv"})
+    log(client, run, "local", {"uri": "/home/me/folds/1/iris.csv"})
+    log(client, run, "local", {"uri": "/home/me/datasets/census/2023/iris.csv"})
     log(client, run, "code", {"tags": {}})
     assert ada.use().get_run(run).info.run_id == run
 

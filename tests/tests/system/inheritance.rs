@@ -83,6 +83,11 @@ fn versions_inherit_by_any_spelling_and_their_path_still_works_for_a_denied_user
     let said = ada.run("weft model publish rows /deep --input s3://external/a.csv 2>&1");
     assert!(!said.contains("the input external"), "{said}");
     intern.run("weft cat /deep/3/f >/dev/null");
+
+    // Only a gateway with other directories has this bucket.
+    let said = ada.run("weft model publish rows /deep --input s3://risk/gone/a.csv 2>&1");
+    assert!(said.contains("may have been removed"), "{said}");
+    is_denied("/deep/4/f");
 }
 
 #[test]

@@ -37,6 +37,8 @@ pub(crate) struct Origins {
     pub(crate) doubt: Option<String>,
     /// Set while the user can still spell an input differently, unlike one that a run has recorded.
     pub(crate) refuses_ambiguity: bool,
+    /// Set for the inputs of a run that is an origin too. It has the policies of those that were removed since.
+    pub(crate) ignores_removed: bool,
     /// The ambiguous inputs that were not refused.
     pub(crate) ambiguous: BTreeSet<String>,
     /// Where the result registers as a [consumer](super::consumers).
@@ -127,6 +129,20 @@ impl Origins {
             }
             Ok(())
         })
+    }
+
+    /// As [`Origins::add_unsearched`], for an input that is gone.
+    pub(crate) async fn add_removed(&mut self, fs: &Fs, input: &str) -> Result<()> {
+        if self.ignores_removed {
+            return Ok(());
+        }
+
+        let before = self.doubt.clone();
+        self.add_unsearched(fs, input).await?;
+        if self.doubt != before {
+            self.add_doubt(format!("{input} was not found, and may have been removed"));
+        }
+        Ok(())
     }
 
     /// Makes the result an orphan for a policy that becomes strict later.

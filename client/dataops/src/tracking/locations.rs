@@ -9,7 +9,7 @@ use super::suffixes::Match;
 use super::{Dataset, ModelId, Roots, RunId, Tracking};
 use crate::error::{Error, Result, visible};
 use crate::governance::inputs::Origins;
-use crate::path::{components, join, split};
+use crate::path::{components, join};
 use crate::release::{Ledger, Ref};
 
 const ARTIFACTS_ROUTE: &str = "/api/2.0/mlflow-artifacts/artifacts/";
@@ -68,9 +68,8 @@ impl Tracking {
             let resolved = self.add_resolved(origins, &location).await?;
             if resolved.is_some() {
                 origins.locations.insert(given.into());
-            } else if let Some(path) = Box::pin(self.removed_version(&location)).await? {
-                // The policies that it had inherited have gone with it.
-                origins.add_unsearched(&self.fs, &path).await?;
+            } else if let Some(path) = Box::pin(self.removed_path(&location)).await? {
+                origins.add_removed(&self.fs, &path).await?;
             }
             Box::pin(self.add_by_suffix(origins, &location, resolved)).await
         })
@@ -106,26 +105,6 @@ impl Tracking {
             }
             Ok(None)
         })
-    }
-
-    /// The path of the version that an unresolved location names, if it names one.
-    async fn removed_version(&self, location: &str) -> Result<Option<String>> {
-        if location.starts_with('/')
-            && split(location).1.contains('@')
-            && visible(self.fs.metadata(join(split(location).0, "")).await.map_err(Error::from))?.is_some()
-        {
-            return Ok(Some(location.into()));
-        }
-
-        for Candidate { path, .. } in possible_paths(location, &self.roots) {
-            if let Reached::Part(dir) = self.reach(&path).await?
-                && let Some(attr) = visible(self.fs.metadata(join(&dir, "")).await.map_err(Error::from))?
-                && (attr.flags().has(Flags::LEDGER) || lacks_release(location, &path, &dir, &self.roots))
-            {
-                return Ok(Some(path));
-            }
-        }
-        Ok(None)
     }
 
     async fn add_artifact(&self, origins: &mut Origins, uri: &str, rest: &str) -> Result<Option<Match>> {
@@ -179,15 +158,6 @@ impl Tracking {
     }
 }
 
-/// Whether a path that leads only to `dir` goes on with a release's name and version, among the datasets or the models.
-/// A Hub's repository with a branch's name may well be outside the cluster.
-fn lacks_release(location: &str, path: &str, dir: &str, roots: &Roots) -> bool {
-    let is_below = |root: &String| join(dir, "").starts_with(&join(root, ""));
-    let mut rest = components(path).skip(components(dir).count()).flat_map(|name| name.split('@')).skip(1);
-    let is_own = location.starts_with("models:") || location.starts_with("weft:") && path.contains('@');
-    (is_below(&roots.datasets) || is_below(&roots.models)) && (is_own || rest.any(|name| name.parse::<u64>().is_ok()))
-}
-
 /// Most likely first.
 pub(crate) fn possible_paths(location: &str, roots: &Roots) -> Vec<Candidate> {
     let mut paths = paths_of(location, roots);
@@ -202,8 +172,7 @@ pub(crate) fn possible_paths(location: &str, roots: &Roots) -> Vec<Candidate> {
 
 pub(super) fn paths_of(location: &str, roots: &Roots) -> Vec<String> {
     if let Some(path) = url_path(location) {
-        let repository = below_route(path, "hub/").map(|rest| format!("hf://{}", rest.replacen("/resolve/", "@", 1)));
-        let mut paths = repository.map_or_else(Vec::new, |uri| candidates(&uri, roots));
+        let mut paths = hub_uri(location).map_or_else(Vec::new, |uri| candidates(&uri, roots));
         paths.extend(bucket_paths(location, path).into_iter().map(|path| join(&roots.buckets, path)));
         paths.extend(CONSOLE_ROUTES.iter().filter_map(|route| below_route(path, route)).map(|path| join("/", path)));
         return paths;
@@ -213,7 +182,7 @@ pub(super) fn paths_of(location: &str, roots: &Roots) -> Vec<String> {
     }
 
     match location.split_once(":/") {
-        Some(("s3" | "s3a", key)) => candidates(&join(&roots.buckets, key.trim_start_matches('/')), roots),
+        Some(("s3" | "s3a" | "s3n", key)) => candidates(&join(&roots.buckets, key.trim_start_matches('/')), roots),
         Some(("models", version)) if version.contains(['/', '@']) => vec![join(&roots.models, version)],
         Some(("mlflow-artifacts", rest)) => {
             Vec::from_iter(rest.strip_prefix("models/").map(|rest| join(&roots.models, rest)))
@@ -221,6 +190,11 @@ pub(super) fn paths_of(location: &str, roots: &Roots) -> Vec<String> {
         Some(("runs" | "models", _)) => Vec::new(),
         _ => candidates(location, roots),
     }
+}
+
+/// The `hf:` URI for a URL of the Hub's API.
+pub(super) fn hub_uri(url: &str) -> Option<String> {
+    below_route(url_path(url)?, "hub/").map(|rest| format!("hf://{}", rest.replacen("/resolve/", "@", 1)))
 }
 
 /// A proxy may put a prefix before the route.

@@ -21,6 +21,7 @@ mod names;
 mod prefixes;
 mod register;
 mod registry;
+mod removed;
 mod run;
 mod runs;
 mod search;

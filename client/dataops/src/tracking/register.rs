@@ -253,6 +253,7 @@ impl Tracking {
 
     /// A version repeats them, since its run may be removed.
     async fn add_inputs_of(&self, run: &Run, inputs: &mut Vec<String>, origins: &mut Origins) -> Result<()> {
+        origins.ignores_removed = true;
         for dataset in &run.datasets {
             let input = self.input(dataset).await?;
             if !inputs.contains(&input) {

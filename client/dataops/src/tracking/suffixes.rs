@@ -13,6 +13,7 @@ use super::dataset_source::PERHAPS_LOCAL;
 use super::imports::digits_of;
 use super::locations::{Reached, paths_of, url_path};
 use super::prefixes::Prefixes;
+use super::removed::Remains;
 use super::{ModelId, Roots, RunId, Tracking, deep_matches};
 use crate::error::{Error, Result, visible};
 use crate::governance::inputs::Origins;
@@ -108,9 +109,16 @@ impl Tracking {
         for path in Box::pin(self.match_ids(origins, location)).await? {
             found.push(Match { path, length: whole });
         }
+        let mut remains = Vec::new();
         for suffix in &suffixes {
-            for path in Box::pin(self.match_suffix(&index, &prefixes, suffix)).await? {
-                found.push(Match { path, length: components(suffix).count() });
+            for (base, reached) in Box::pin(self.match_suffix(&index, &prefixes, suffix)).await? {
+                match reached {
+                    Reached::Whole(path) => found.push(Match { path, length: components(suffix).count() }),
+                    Reached::Part(dir) => {
+                        let existing = components(&dir).skip(components(&base).count()).count();
+                        remains.push(Remains { dir, existing, suffix });
+                    }
+                }
             }
         }
         if let Some(known) = &resolved {
@@ -143,6 +151,7 @@ impl Tracking {
         if !origins.passes_on_all(&index.policies) {
             Box::pin(deep_matches::add(&self.fs, origins, &index, &mut matching)).await?;
         }
+        Box::pin(self.add_remains(origins, &index, &matching, remains)).await?;
         if origins.passes_on_all(&index.policies) {
             return Ok(());
         }
@@ -161,7 +170,7 @@ impl Tracking {
         Ok(attr.is_some_and(|attr| attr.flags().has(Flags::SEALED)))
     }
 
-    /// The runs and logged models whose ids are in a location. Refuses the URI of a missing one with a low number.
+    /// The runs and logged models whose ids are in a location. A publication refuses a missing one with a low number.
     async fn match_ids(&self, origins: &mut Origins, location: &str) -> Result<Vec<String>> {
         let mut found = Vec::new();
         for part in location.split('/') {
@@ -172,26 +181,37 @@ impl Tracking {
             let is_uri = matches!(location.split_once(':'), Some(("runs" | "models" | "mlflow-artifacts", _)));
             match visible(self.fs.try_exists(&path).await.map_err(Error::from))? {
                 Some(true) => found.push(path),
-                Some(false) if is_uri && given.experiment().0 < MAX_LIKELY_EXPERIMENT => {
+                Some(false) if is_uri && origins.refuses_ambiguity && given.experiment().0 < MAX_LIKELY_EXPERIMENT => {
                     return Err(Error::Invalid(format!(
                         "the input {location} is not in {}, so its strict policies are unknown: name its directory",
                         self.roots.experiments
                     )));
                 }
-                Some(false) if self.has_experiment(id).await? => origins.add_unsearched(&self.fs, &path).await?,
+                Some(false) if is_uri || self.has_experiment(location, id).await? => {
+                    origins.add_removed(&self.fs, &path).await?;
+                }
                 _ => {}
             }
         }
         Ok(found)
     }
 
-    /// If so, a missing run or logged model was removed, with the policies that it had inherited.
-    async fn has_experiment(&self, id: RunId) -> Result<bool> {
+    /// Whether the experiment in an id is in the location or in the cluster. If not, the id is another server's.
+    async fn has_experiment(&self, location: &str, id: RunId) -> Result<bool> {
+        if location.split('/').any(|name| name.parse() == Ok(id.experiment().0)) {
+            return Ok(true);
+        }
         let exists = self.fs.try_exists(self.experiment_path(id.experiment())).await;
         Ok(visible(exists.map_err(Error::from))? == Some(true))
     }
 
-    async fn match_suffix(&self, index: &NameIndex, prefixes: &Prefixes, suffix: &str) -> Result<Vec<String>> {
+    /// The directories in which a suffix may begin, and how far it leads in each.
+    async fn match_suffix(
+        &self,
+        index: &NameIndex,
+        prefixes: &Prefixes,
+        suffix: &str,
+    ) -> Result<Vec<(String, Reached)>> {
         let mut bases = index.bases(suffix);
         bases.extend(prefixes.bases(suffix));
 
@@ -204,9 +224,8 @@ impl Tracking {
                     continue;
                 }
             }
-            if let Reached::Whole(path) = self.reach(&join(&base, suffix)).await? {
-                found.push(path);
-            }
+            let reached = self.reach(&join(&base, suffix)).await?;
+            found.push((base, reached));
         }
         Ok(found)
     }
