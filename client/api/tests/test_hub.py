@@ -93,6 +93,25 @@ def test_a_folder_comes_back_as_it_was_uploaded(api, kind, tmp_path):
     assert api.upload_folder(repo_id=repo, repo_type=kind, folder_path=tmp_path).oid == commit.oid
 
 
+def test_gitignore_leaves_out_what_git_does(api, repo, tmp_path):
+    rules = b"secrets/\n*.json\n!config.json\n*.{bin,pt}\nbuild\\\n"
+    for name in ".gitignore", "config.json", "other.json", "model.bin", "secrets/config.json":
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_bytes(rules)
+    api.upload_folder(repo_id=repo, folder_path=tmp_path)
+    put(api, repo, "secrets/more/config.json", b"{}")
+    assert api.list_repo_files(repo) == [".gitignore", "config.json", "model.bin"]
+
+
+def test_a_stored_gitignore_that_is_too_large_stops_uploads(api, repo, tmp_path):
+    (tmp_path / ".gitignore").write_text("secret\n" * 200_000)
+    weft("model", "publish", tmp_path, f"/models/{repo}")
+    assert status(put, api, repo, "secret", b"x") == 400
+
+    api.delete_file(".gitignore", repo)
+    put(api, repo, "secret", b"x")
+
+
 def test_a_file_has_its_hash_and_ranges(api, http, repo):
     commit = put(api, repo, "large.bin", LARGE)
     url = hf_hub_url(repo, "large.bin", endpoint=api.endpoint)

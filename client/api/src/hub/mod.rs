@@ -2,6 +2,7 @@
 
 mod card;
 mod dialect;
+mod gitignore;
 mod lfs;
 mod read;
 mod resume;

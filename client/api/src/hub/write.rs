@@ -4,11 +4,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::StatusCode;
-use ignore::gitignore::GitignoreBuilder;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use weft_dataops::release::{Change, Commit, Content, Kind, MANIFEST, Tree};
+use weft_dataops::release::{Change, Commit, Content, Entry, Kind, MANIFEST, Tree};
 
+use super::gitignore::Rules;
 use super::{Repo, read};
 use crate::call::{Call, json_response, ok, parse_json};
 use crate::error::{Cause, Result};
@@ -67,18 +67,11 @@ pub(super) async fn preupload(repo: &Repo<'_>, call: &mut Call, revision: &str) 
     check_target(call, revision)?;
     let tree = repo.tree(revision).await?;
 
-    let Preupload { files, mut git_ignore } = call.json().await?;
-    if git_ignore.is_none() && read::find(&tree, ".gitignore").is_some_and(|file| file.size() <= MAX_IGNORE_BYTES) {
-        let stored = repo.caller.fs.read(format!("{}/.gitignore", tree.directory)).await?;
-        git_ignore = Some(String::from_utf8_lossy(&stored).into_owned());
-    }
-
-    let invalid = |error| Cause::Invalid.with(format!(".gitignore has a bad pattern: {error}"));
-    let mut rules = GitignoreBuilder::new("");
-    for line in git_ignore.iter().flat_map(|text| text.trim_start_matches('\u{feff}').lines()) {
-        rules.add_line(None, line).map_err(invalid)?;
-    }
-    let rules = rules.build().map_err(invalid)?;
+    let Preupload { files, git_ignore } = call.json().await?;
+    let rules = match git_ignore {
+        Some(text) => Rules::parse(&text)?,
+        None => Rules::parse(&stored_gitignore(repo, &tree).await?)?,
+    };
 
     // `datasets` announces each shard by itself, and deletes it before the commit, so it needs LFS at any size. Other
     // small files stay in the commit, which also works in a client that uses Xet in place of LFS.
@@ -87,12 +80,26 @@ pub(super) async fn preupload(repo: &Repo<'_>, call: &mut Call, revision: &str) 
     let plan = |file: &Planned| {
         let path = &file.path;
         let is_new = read::find(&tree, path).is_none();
-        let is_ignored = is_new && rules.matched_path_or_any_parents(path.trim_start_matches('/'), false).is_ignore();
+        let is_ignored = is_new && rules.exclude(path);
         let mode = if is_lone_shard || file.size > MAX_REGULAR_BYTES { "lfs" } else { "regular" };
         // A folder from `weft model get` has its manifest, and the new version gets its own.
         json!({ "path": path, "uploadMode": mode, "shouldIgnore": is_ignored || path == MANIFEST })
     };
     ok(&json!({ "files": files.iter().map(plan).collect::<Vec<_>>() }))
+}
+
+async fn stored_gitignore(repo: &Repo<'_>, tree: &Tree) -> Result<String> {
+    let Some(Entry { path, content: Content::File { size, .. } }) = read::follow(repo, tree, ".gitignore").await?
+    else {
+        return Ok(String::new());
+    };
+    if *size > MAX_IGNORE_BYTES {
+        let limit = MAX_IGNORE_BYTES >> 20;
+        return Err(
+            Cause::Invalid.with(format!("the repository's .gitignore is above {limit} MiB: delete or replace it"))
+        );
+    }
+    Ok(String::from_utf8_lossy(&repo.caller.fs.read(format!("{}/{path}", tree.directory)).await?).into_owned())
 }
 
 pub(super) async fn commit(repo: &Repo<'_>, call: &mut Call, revision: &str) -> Result {
