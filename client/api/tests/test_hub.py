@@ -112,6 +112,24 @@ def test_a_stored_gitignore_that_is_too_large_stops_uploads(api, repo, tmp_path)
     put(api, repo, "secret", b"x")
 
 
+def test_an_entry_names_the_commit_that_last_changed_it(api, repo):
+    changes = [("old", b"a"), ("dir/file", b"a"), ("back", b"a"), ("back", b"b"), ("back", b"a"), ("new", b"a")]
+    ids = [put(api, repo, path, content).oid for path, content in changes]
+
+    def last_commits(**options):
+        listed = api.list_repo_tree(repo, expand=True, recursive=True, **options)
+        return {entry.path: ids.index(entry.last_commit.oid) + 1 for entry in listed}
+
+    assert last_commits() == {"old": 1, "dir": 2, "dir/file": 2, "back": 5, "new": 6}
+    assert last_commits(revision=ids[2]) == {"old": 1, "dir": 2, "dir/file": 2, "back": 3}
+    assert api.get_paths_info(repo, "old", expand=True)[0].last_commit.oid == ids[0]
+
+    ids.append(put(api, repo, "dir/other", b"a").oid)
+    weft("model", "retire", f"/models/{repo}@1")
+    weft("model", "erase", f"/models/{repo}@3", "--reason", "a test")
+    assert last_commits() == {"old": 2, "dir": 7, "dir/file": 2, "dir/other": 7, "back": 5, "new": 6}
+
+
 def test_a_file_has_its_hash_and_ranges(api, http, repo):
     commit = put(api, repo, "large.bin", LARGE)
     url = hf_hub_url(repo, "large.bin", endpoint=api.endpoint)

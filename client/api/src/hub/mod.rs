@@ -3,6 +3,7 @@
 mod card;
 mod dialect;
 mod gitignore;
+mod last_commit;
 mod lfs;
 mod read;
 mod resume;

@@ -6,7 +6,7 @@ use weft_dataops::release::{Content, Entry, Kind, Releases, Tree};
 
 use super::dialect::Dialect;
 use super::route::check_id;
-use super::{Repo, card, no_repository, resume, root};
+use super::{Repo, card, last_commit, no_repository, resume, root};
 use crate::call::{Call, MAX_JSON_BYTES, ok};
 use crate::error::{Cause, Error, Result};
 use crate::server::{SearchRoot, Server};
@@ -20,7 +20,7 @@ pub(super) fn find<'a>(tree: &'a Tree, path: &str) -> Option<&'a Entry> {
     entries.get(entries.binary_search_by(|entry| entry.path.as_str().cmp(path)).ok()?)
 }
 
-fn below<'a>(tree: &'a Tree, dir: &str) -> &'a [Entry] {
+pub(super) fn below<'a>(tree: &'a Tree, dir: &str) -> &'a [Entry] {
     let entries = tree.entries();
     let start_of = |bound: String| entries.partition_point(|entry| entry.path < bound);
     // `0` follows `/`.
@@ -58,7 +58,7 @@ async fn entries(repo: &Repo<'_>, tree: &Tree, dir: &str) -> Result<Vec<Entry>> 
     Ok(all)
 }
 
-fn describe(tree: &Tree, path: &str, content: &Content, is_expanded: bool, dialect: Dialect) -> Value {
+fn describe(tree: &Tree, path: &str, content: &Content) -> Value {
     let mut described = match content {
         Content::File { size, sha256, .. } => json!({ "type": "file", "path": path, "size": size, "oid": sha256 }),
         _ => json!({ "type": "directory", "path": path, "size": 0, "oid": tree.commit_id }),
@@ -66,11 +66,6 @@ fn describe(tree: &Tree, path: &str, content: &Content, is_expanded: bool, diale
     // For any other file, a client would check git's hash, which a manifest does not have.
     if let Content::File { size, sha256, .. } = content {
         described["lfs"] = json!({ "oid": sha256, "sha256": sha256, "size": size, "pointerSize": POINTER_BYTES });
-    }
-    if let Some(manifest) = tree.manifest.as_ref().filter(|_| is_expanded) {
-        let title = manifest.info.message.lines().next().unwrap_or_default();
-        let date = dialect.time(&manifest.info.time);
-        described["lastCommit"] = json!({ "id": tree.commit_id, "title": title, "date": date });
     }
     described
 }
@@ -82,7 +77,7 @@ pub(super) async fn info(repo: &Repo<'_>, dialect: Dialect, revision: Option<&st
     for Entry { path, content } in
         entries(repo, &tree, "").await?.iter().filter(|each| each.content != Content::Directory)
     {
-        let file = describe(&tree, path, content, false, dialect);
+        let file = describe(&tree, path, content);
         siblings.push(json!({ "rfilename": path, "size": file["size"], "blobId": file["oid"], "lfs": file["lfs"] }));
     }
 
@@ -116,13 +111,15 @@ pub(super) async fn tree(repo: &Repo<'_>, call: &mut Call, revision: &str, dir: 
     };
 
     let is_recursive = call.flag("recursive");
-    let is_expanded = call.flag("expand");
     let mut listed = Vec::new();
     for entry in entries(repo, &tree, real).await? {
         let rest = &entry.path[real.len()..];
         if is_recursive || !rest.trim_start_matches('/').contains('/') {
-            listed.push(describe(&tree, &format!("{dir}{rest}"), &entry.content, is_expanded, Dialect::of(call)));
+            listed.push(describe(&tree, &format!("{dir}{rest}"), &entry.content));
         }
+    }
+    if call.flag("expand") {
+        Box::pin(last_commit::add(repo, &tree, Dialect::of(call), &mut listed)).await?;
     }
     ok(&listed)
 }
@@ -137,7 +134,10 @@ pub(super) async fn paths(repo: &Repo<'_>, call: &mut Call, revision: &str) -> R
     for (_, path) in form.iter().filter(|(key, _)| key == "paths") {
         let path = path.trim_matches('/');
         let Some(entry) = follow(repo, &tree, path).await? else { continue };
-        found.push(describe(&tree, path, &entry.content, is_expanded, Dialect::of(call)));
+        found.push(describe(&tree, path, &entry.content));
+    }
+    if is_expanded {
+        Box::pin(last_commit::add(repo, &tree, Dialect::of(call), &mut found)).await?;
     }
     ok(&found)
 }
