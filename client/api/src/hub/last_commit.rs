@@ -19,7 +19,7 @@ const VERSIONS_AHEAD: usize = 16;
 const ENTRIES_AHEAD: usize = 50_000;
 
 /// Adds `lastCommit` to the described entries of a tree: the oldest version since which each is the same, among those
-/// that this user may read. An entry that is older than the search gets none.
+/// that this user may read. Where the search ends, the history does, as in a shallow clone.
 pub(super) async fn add(repo: &Repo<'_>, tree: &Tree, dialect: Dialect, listed: &mut [Value]) -> Result<()> {
     let mut unchanged = Vec::from_iter(listed);
     let mut since = describe(tree, dialect);
@@ -34,7 +34,7 @@ pub(super) async fn add(repo: &Repo<'_>, tree: &Tree, dialect: Dialect, listed: 
 
     while let Some((version, older)) = trees.next().await {
         if unchanged.is_empty() || tree.version() - version > MAX_VERSIONS || entries > MAX_ENTRIES {
-            return Ok(());
+            break;
         }
         let Some(older) = older? else { continue };
         entries += older.entries().len();

@@ -19,10 +19,19 @@ fn commits(plain: &Plain<'_>) -> Value {
     plain.get(&format!("{REPO}/commits/main"))
 }
 
-pub(super) fn assert_intact(plain: &Plain<'_>) {
-    plain.assert_replies_as_released("hub");
+/// The release gave every entry the revision's commit, also `onnx`, which only the first commit touched.
+fn correct_last_commits(reply: &mut Value, first: &Value) {
+    for entry in reply.as_array_mut().into_iter().flatten() {
+        if matches!(entry["path"].as_str(), Some("onnx" | "onnx/weights")) {
+            entry["lastCommit"] = json!({ "id": first["id"], "title": first["title"], "date": first["date"] });
+        }
+    }
+}
 
+pub(super) fn assert_intact(plain: &Plain<'_>) {
     let commits = commits(plain);
+    plain.assert_replies_as_released("hub", |reply| correct_last_commits(reply, &commits[1]));
+
     assert_eq!(column(&commits, "title"), ["Add a layer", "Add the model"]);
     assert_eq!(names(plain, "main"), ["config.json", "onnx/weights"]);
     assert_eq!(file(plain, "main", "config.json"), r#"{"layers": 3}"#);

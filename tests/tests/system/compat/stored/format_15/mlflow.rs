@@ -31,7 +31,7 @@ fn weights_of_version(plain: &Plain<'_>, version: &str) -> String {
 }
 
 pub(super) fn assert_intact(plain: &Plain<'_>) {
-    plain.assert_replies_as_released("mlflow");
+    plain.assert_replies_as_released("mlflow", |_| ());
 
     assert_eq!(search(plain, ""), ["baseline"]);
     assert_eq!(search(plain, "params.depth = '3' and metrics.loss < 0.3 and tags.note = 'größer'"), ["baseline"]);

@@ -66,13 +66,14 @@ impl<'a> Plain<'a> {
         serde_json::from_str(&self.call("POST", path, &body.to_string())).expect(path)
     }
 
-    /// Repeats the requests whose replies `make.sh` recorded.
-    pub(super) fn assert_replies_as_released(&self, api: &str) {
+    /// Repeats the requests whose replies `make.sh` recorded. `correct` mends what the release answered wrongly.
+    pub(super) fn assert_replies_as_released(&self, api: &str, correct: impl Fn(&mut Value)) {
         let lines = self.stored.text(&format!("{api}.replies"));
         assert!(!lines.is_empty());
 
         for line in lines.lines() {
-            let recorded: Value = serde_json::from_str(line).unwrap();
+            let mut recorded: Value = serde_json::from_str(line).unwrap();
+            correct(&mut recorded["reply"]);
             let reply = self.get(recorded["path"].as_str().unwrap());
             assert!(extends(&reply, &recorded["reply"]), "{recorded}\nis now\n{reply}");
         }
