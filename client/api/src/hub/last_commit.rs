@@ -54,10 +54,8 @@ pub(super) async fn add(repo: &Repo<'_>, tree: &Tree, dialect: Dialect, listed: 
 }
 
 async fn is_same(repo: &Repo<'_>, tree: &Tree, older: &Tree, path: &str) -> Result<bool> {
-    let (Some(now), Some(then)) = (read::follow(repo, tree, path).await?, read::follow(repo, older, path).await?)
-    else {
-        return Ok(false);
-    };
+    let Some(now) = read::follow(repo, tree, path).await? else { return Ok(false) };
+    let Some(then) = read::follow(repo, older, path).await? else { return Ok(false) };
     let is_directory = now.content == Content::Directory;
     Ok(now == then && (!is_directory || read::below(tree, &now.path) == read::below(older, &now.path)))
 }
