@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use weft_core::ids::{ChunkId, SpaceId};
 use weft_core::namespace::audit::{Audit, WINDOW};
-use weft_core::namespace::search::Search;
+use weft_core::namespace::search::{FoundFile, Search};
 use weft_core::refusal::Refusal;
 use weft_core::view::{View, ViewError};
 use weft_proto::{convert, pb, status};
@@ -25,8 +25,11 @@ const PROGRESS_EVERY: u32 = 16;
 const BUFFERED_MESSAGES: usize = 2;
 /// How long a message may wait for the client before the job is abandoned.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
-/// Files per response message.
-const FILES: usize = 256;
+/// The size of the files in one message, and the paths in one of its entries.
+const FILES_BYTES: usize = 1 << 20;
+const PATHS: usize = 256;
+/// An upper bound for a chunk and its share of an entry.
+const CHUNK_REF_BYTES: usize = 64;
 
 pub(super) type Pieces<T> = ReceiverStream<Result<T, Status>>;
 type Snapshot = Arc<dyn View + Send + Sync>;
@@ -120,18 +123,29 @@ pub(super) fn files_of(
             tokio::task::yield_now().await;
         }
         let (found, more) = search.into_found();
-        for found in found.chunks(FILES) {
-            let file = |file: &weft_core::namespace::search::FoundFile| pb::FileOf {
-                volume: file.volume.0,
-                ino: file.ino.0,
-                chunks: file.chunks.iter().copied().map(convert::chunk_ref).collect(),
-                paths: file.paths.iter().map(|path| Bytes::copy_from_slice(path)).collect(),
-            };
-            let files = found.iter().map(file).collect();
-            out.send(pb::FilesOfPiece { files, more: false, end: false }).await?;
+        let mut files = Vec::new();
+        let mut bytes = 0;
+        for file in found.iter().flat_map(on_wire) {
+            bytes += CHUNK_REF_BYTES * file.chunks.len() + file.paths.iter().map(Bytes::len).sum::<usize>();
+            files.push(file);
+            if bytes >= FILES_BYTES {
+                bytes = 0;
+                out.send(pb::FilesOfPiece { files: std::mem::take(&mut files), more: false, end: false }).await?;
+            }
         }
-        out.send(pb::FilesOfPiece { files: Vec::new(), more, end: true }).await
+        out.send(pb::FilesOfPiece { files, more, end: true }).await
     })
+}
+
+/// A file with many paths takes several entries, so that each fits into a message.
+fn on_wire(file: &FoundFile) -> Vec<pb::FileOf> {
+    let entry = |paths: &[Vec<u8>]| pb::FileOf {
+        volume: file.volume.0,
+        ino: file.ino.0,
+        chunks: file.chunks.iter().copied().map(convert::chunk_ref).collect(),
+        paths: paths.iter().map(|path| Bytes::copy_from_slice(path)).collect(),
+    };
+    if file.paths.is_empty() { vec![entry(&[])] } else { file.paths.chunks(PATHS).map(entry).collect() }
 }
 
 /// Computes a digest of all records.

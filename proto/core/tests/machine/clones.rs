@@ -387,5 +387,5 @@ fn chunk_search_finds_inherited_files_in_clones() {
     let mut search = Search::new(&group.records, SPACE, [chunk(CLIENT, 1)].into()).expect("in-memory store");
     while search.step(&group.records, 3).expect("in-memory store") {}
     let found: Vec<_> = search.into_found().0.into_iter().map(|found| (found.volume, found.paths)).collect();
-    assert_eq!(found, [(VOLUME, vec![b"/a".to_vec()]), (CLONE, vec![b"/a".to_vec()])]);
+    assert_eq!(found, [(VOLUME, vec![b"/a".to_vec(), b"/.snapshot/base/a".to_vec()]), (CLONE, vec![b"/a".to_vec()])]);
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use weft_core::ids::Ino;
-use weft_core::namespace::op::Op;
+use weft_core::namespace::op::{Op, RenameMode};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::search::{FoundFile, Search};
 
@@ -53,4 +53,30 @@ fn search_finds_every_path_of_every_file_that_references_a_chunk() {
         assert_eq!(search(&group, &[1, 2, 3, 9], limit), (expected.clone(), false), "{limit} records per step");
     }
     assert_eq!(search(&group, &[9], 10), (Vec::new(), false));
+}
+
+#[test]
+fn search_names_the_snapshots_that_have_a_chunk_by_the_paths_of_their_time() {
+    let mut group = Group::new();
+    let mkdir = Op::Mkdir { parent: Ino::ROOT, name: name("old"), mode: 0o755 };
+    let Ok(Outcome::Created { attr: dir, .. }) = group.ask(mkdir) else { panic!("no directory") };
+    let create = Op::Create { parent: dir.ino, name: name("file"), mode: 0o644, exclusive: true };
+    let Ok(Outcome::Created { attr: file, .. }) = group.ask(create) else { panic!("no file") };
+
+    let take = |text: &str| Op::TakeSnapshot { name: name(text), id: text.len() as u64, also: Vec::new() };
+    let write = |counter| commit(file.ino, vec![piece(0, chunk(CLIENT, counter), 100)]);
+    let rename = Op::Rename {
+        parent: Ino::ROOT,
+        name: name("old"),
+        new_parent: Ino::ROOT,
+        new_name: name("new"),
+        mode: RenameMode::Replace,
+    };
+    for op in [take("empty"), write(1), take("one"), rename, take("moved!"), write(2), take("overwritten")] {
+        assert!(group.ask_on(op).0.is_ok());
+    }
+
+    let paths = |counter| search(&group, &[counter], 2).0.into_iter().flat_map(|found| found.paths).collect::<Vec<_>>();
+    assert_eq!(paths(1), [&b"/.snapshot/one/old/file"[..], b"/.snapshot/moved!/new/file"]);
+    assert_eq!(paths(2), [&b"/new/file"[..], b"/.snapshot/overwritten/new/file"]);
 }
