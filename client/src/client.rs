@@ -17,6 +17,7 @@ use weft_core::site;
 
 use crate::ClusterMap;
 use crate::address::parse_address;
+use crate::atimes::Atimes;
 use crate::budget::Budget;
 use crate::chunks::{LocalReads, ReadCache, UncommittedChunks};
 use crate::env::ClientEnv;
@@ -68,6 +69,7 @@ pub(crate) struct Shared {
     pub(crate) snapshot_cache: SnapshotCache,
     pub(crate) locks: Locks,
     pub(crate) read_reports: ReadReports,
+    pub(crate) atimes: Atimes,
     pub(crate) cluster_clock: ClusterClock,
     pub(crate) used_junctions: UsedJunctions,
     /// How many times changes acknowledged under a write lease were lost.
@@ -124,6 +126,7 @@ impl Client {
                 snapshot_cache: SnapshotCache::default(),
                 locks: Locks::default(),
                 read_reports: ReadReports::default(),
+                atimes: Atimes::default(),
                 cluster_clock: ClusterClock::default(),
                 used_junctions: UsedJunctions::default(),
                 losses: AtomicU64::new(0),
@@ -388,6 +391,11 @@ impl Client {
         result.and(self.shared.sync_all_leases().await)
     }
 
+    /// How long an operation is retried.
+    pub fn deadline(&self) -> std::time::Duration {
+        self.shared.options.deadline
+    }
+
     /// Flushes every file, ends the client's sessions, and stops its tasks. Later calls fail with [`Error::Closed`].
     ///
     /// # Errors
@@ -404,6 +412,7 @@ impl Client {
         if !read_reports::flush(&self.shared).await {
             tracing::warn!("the last reads could not be reported to the audit trail");
         }
+        self.shared.atimes.finish().await;
         self.shared.end_sessions().await;
         self.shared.closed.store(true, Ordering::Release);
         self.shared.cache.clear();

@@ -41,6 +41,7 @@ extern crate self as weft_client;
 
 mod access_keys;
 mod address;
+mod atimes;
 mod budget;
 mod buffers;
 mod chunks;

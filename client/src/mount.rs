@@ -120,8 +120,8 @@ impl Volume {
     }
 
     /// Reports reads of files and directories, at most [`weft_core::limits::MAX_ACCESSES`] in a call, and updates their
-    /// atimes by `relatime` rules. Reads never update atime by themselves. Lease holders, including this client, may
-    /// keep returning the old atimes.
+    /// atimes by `relatime` rules. A caller that reports its own reads uses [`File::keep_atime`]. Lease holders,
+    /// including this client, may keep returning the old atimes.
     pub async fn update_atimes(&self, cred: &Cred, reads: Vec<Access>) -> Result<()> {
         self.apply(cred, Op::Accessed { reads }).await.map(drop)
     }

@@ -34,8 +34,10 @@ impl MountFlags {
     }
 
     pub(crate) fn atime_policy(self) -> AtimePolicy {
-        if self.read_only || self.no_atime {
+        if self.no_atime {
             AtimePolicy::Never
+        } else if self.read_only {
+            AtimePolicy::Warming
         } else if self.no_dir_atime {
             AtimePolicy::Files
         } else {

@@ -26,7 +26,7 @@ mod write;
 mod write_through;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -77,6 +77,8 @@ struct Handle {
     /// Whether one has been. Later reads do not wait for their reports.
     is_audited: AtomicBool,
     erasure: Mutex<ErasureCheck>,
+    /// Whether reads leave the atime as it is.
+    keeps_atime: AtomicBool,
 }
 
 /// The background error counts already reported through this handle.
@@ -233,6 +235,7 @@ impl File {
                 page_losses,
                 audited_period: AtomicI64::new(i64::MIN),
                 is_audited: AtomicBool::new(false),
+                keeps_atime: AtomicBool::new(false),
                 erasure: Mutex::new(ErasureCheck::at_open()),
             }),
         }
@@ -272,8 +275,24 @@ impl File {
         let parts = read?;
         if !parts.is_empty() {
             self.report_read().await?;
+            self.update_atime();
         }
         Ok(parts)
+    }
+
+    /// Makes the reads through this handle leave the atime as it is, like `O_NOATIME`. Otherwise they update that of a
+    /// file of 64 KiB or more, by `relatime` rules, so that its data stays out of tiers.
+    pub fn keep_atime(&self) {
+        self.handle.keeps_atime.store(true, Ordering::Relaxed);
+    }
+
+    /// Counts as a read for the atime, for a caller that serves this file from a cache of its own.
+    pub fn update_atime(&self) {
+        if !self.handle.keeps_atime.load(Ordering::Relaxed)
+            && let Some(attr) = self.cached_attr()
+        {
+            crate::atimes::note(&self.handle.volume, &self.handle.cred, &attr);
+        }
     }
 
     async fn read_unreported(&self, offset: u64, len: usize) -> Result<Vec<Bytes>> {

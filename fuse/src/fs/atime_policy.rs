@@ -9,7 +9,9 @@ pub(crate) enum AtimePolicy {
     All,
     /// `nodiratime`.
     Files,
-    /// `noatime` or `ro`.
+    /// `ro`: the mount shows no new atime, but reads of large files keep their data out of tiers.
+    Warming,
+    /// `noatime`.
     Never,
 }
 
@@ -19,12 +21,13 @@ impl AtimePolicy {
         match self {
             AtimePolicy::All => "system.weft.atime.all",
             AtimePolicy::Files => "system.weft.atime.files",
+            AtimePolicy::Warming => "system.weft.atime.warming",
             AtimePolicy::Never => "system.weft.atime.never",
         }
     }
 
     pub(super) fn from_xattr(name: &[u8]) -> Option<AtimePolicy> {
-        let policies = [AtimePolicy::All, AtimePolicy::Files, AtimePolicy::Never];
+        let policies = [AtimePolicy::All, AtimePolicy::Files, AtimePolicy::Warming, AtimePolicy::Never];
         policies.into_iter().find(|policy| policy.xattr().as_bytes() == name)
     }
 }

@@ -9,7 +9,7 @@ use weft_client::{AllocateMode, Attr, Cred, File, LockKind, Refusal, SetAttr};
 use super::append::{page_size, unlocked_end};
 use super::names::{CreateMode, permissions};
 use super::set_id::cleared_mode;
-use super::{FsResult, State, parse_name};
+use super::{AtimePolicy, FsResult, State, parse_name};
 use crate::handles::OpenFile;
 use crate::inodes::InodeRef;
 use crate::request::{Created, Errno, HandleId, NodeId, Opened, Process};
@@ -106,6 +106,12 @@ impl State {
         }
         let keep_cache = known.pages && held;
         let reader = self.notes_reads(file.volume(), flags).then_some(cred);
+        // The library reports the other reads, which keep data warm although this mount shows no new atime.
+        if reader.is_some() || *self.atime_policy.lock() == AtimePolicy::Never || flags & libc::O_NOATIME != 0 {
+            file.keep_atime();
+        } else if !writable && self.inodes.had_pages(node) {
+            file.update_atime();
+        }
         // The kernel does not report reads served from the page cache, so the open counts as one.
         if let Some(cred) = reader.as_ref().filter(|_| keep_cache && attr.size > 0 && self.inodes.had_pages(node))
             && self.atimes.note(file.volume(), cred, attr)

@@ -473,7 +473,7 @@ impl State {
 
     /// Whether reads through a handle opened with these flags update atime.
     fn notes_reads(&self, volume: &Volume, flags: i32) -> bool {
-        *self.atime_policy.lock() != AtimePolicy::Never
+        matches!(*self.atime_policy.lock(), AtimePolicy::All | AtimePolicy::Files)
             && volume.is_live()
             && flags & libc::O_NOATIME == 0
             && flags & libc::O_ACCMODE != libc::O_WRONLY

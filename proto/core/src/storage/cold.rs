@@ -16,7 +16,7 @@ use crate::machine::{self, ReferencedChunk};
 use crate::namespace::inode::{Extent, Inode};
 use crate::namespace::layers::Layers;
 use crate::namespace::records::{self, damaged};
-use crate::namespace::{atime, relocate, snapshot};
+use crate::namespace::{atime, clone, relocate, snapshot};
 use crate::time::Timestamp;
 use crate::view::{Overlay, View, ViewError};
 
@@ -92,6 +92,36 @@ impl Search {
         volume: VolumeId,
         record: &Bytes,
     ) -> Result<Option<Timestamp>, ViewError> {
+        match self.last_own_use(view, volume, record)? {
+            Some(used) if self.is_cold(used) => Ok(Some(used.max(self.last_use_in_clones(view, volume, record)?))),
+            used => Ok(used),
+        }
+    }
+
+    /// A clone reads the extents that it inherits without a record of its own.
+    fn last_use_in_clones(&self, view: &dyn View, volume: VolumeId, record: &Bytes) -> Result<Timestamp, ViewError> {
+        let mut latest = Timestamp::default();
+        let mut clones = clone::dependents(view, volume, None)?;
+        if clones.is_empty() {
+            return Ok(latest);
+        }
+
+        let stored = view.get(record)?;
+        let key = match keys::is_past_extent(record) {
+            true => keys::past_parts(record).map_err(|error| damaged(record, &error))?.0,
+            false => record.clone(),
+        };
+        while let Some(heir) = clones.pop() {
+            let key = keys::moved(&key, heir);
+            if Layers::of(view, heir)?.get(&key)? == stored {
+                latest = latest.max(self.last_own_use(view, heir, &key)?.unwrap_or_default());
+            }
+            clones.extend(clone::dependents(view, heir, None)?);
+        }
+        Ok(latest)
+    }
+
+    fn last_own_use(&self, view: &dyn View, volume: VolumeId, record: &Bytes) -> Result<Option<Timestamp>, ViewError> {
         if keys::is_past_extent(record) {
             // An old version was written before the first snapshot that sees it.
             let Some(value) = view.get(record)? else { return Ok(None) };
