@@ -40,6 +40,7 @@ pub(crate) struct Findings {
     pub(crate) tiers: Vec<TierTrouble>,
     /// In Unix seconds.
     pub(crate) last_backup: Option<i64>,
+    pub(crate) repositories: Vec<pb::BackupRepository>,
     pub(crate) import: Option<ImportReport>,
     pub(crate) clock: Option<ClockReport>,
     pub(crate) rival: Option<SiteId>,
@@ -146,6 +147,7 @@ impl From<pb::NodeFindings> for Findings {
             fenced_by: site(wire.fenced_by),
             fence_trouble: Some(wire.fence_trouble).filter(|why| !why.is_empty()),
             last_backup: Some(wire.last_backup).filter(|time| *time != 0),
+            repositories: wire.repositories,
             import: wire.import.map(import),
             disk_degraded: Some(wire.disk_degraded).filter(|why| !why.is_empty()),
             is_reverted: wire.reverted,

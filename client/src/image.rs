@@ -42,6 +42,7 @@ impl ImageCalls for Client {
         let deadline = match ask {
             ImageAsk::Read { .. } | ImageAsk::Summarise { .. } => VIEW_DEADLINE,
             ImageAsk::Restore { .. } | ImageAsk::RestoreWithOwners { .. } | ImageAsk::Missing { .. } => IMPORT_DEADLINE,
+            ImageAsk::FetchEach { .. } => shared.options.deadline.max(ATTEMPT_TIMEOUT),
             _ => shared.options.deadline,
         };
         let options = ConnectOptions { attempt: ATTEMPT_TIMEOUT, ..shared.options.clone() };

@@ -869,7 +869,8 @@ mod tests {
                 .extend([name, deprecated].iter().filter(|name| !name.is_empty()).map(|name| (name.to_string(), kind)));
         }
         let import = Some(weft_proto::pb::ImportReport { current: 1, ..Default::default() });
-        let findings = weft_proto::pb::NodeFindings { last_backup: 1, import, ..Default::default() };
+        let repositories = vec![weft_proto::pb::BackupRepository { verified: 1, ..Default::default() }];
+        let findings = weft_proto::pb::NodeFindings { last_backup: 1, import, repositories, ..Default::default() };
         let page = full_page() + &crate::site::findings::metrics(&findings, &Default::default(), Some(1), 2);
         let exported = exported(&page);
         for metric in &exported {

@@ -22,13 +22,20 @@ use crate::servers::{GetChunk, Piece};
 /// The read fails after this many rounds over all replicas have ended in a checksum mismatch, or in an outage of the
 /// place where the chunk is.
 const MAX_CORRUPT_ROUNDS: u32 = 3;
-/// How long a read distrusts a map that shows its chunk as lost. The node that served the map may lag.
+/// How long a read distrusts a map, or replicas, that show its chunk as lost. The node that served the map may lag.
 const LOST_AFTER: Duration = Duration::from_secs(5);
+
+/// Why a round over all replicas has returned no data.
+struct Unread {
+    /// The most informative error.
+    refusal: Refusal,
+    all_answered: bool,
+    all_lack_it: bool,
+}
 
 impl Shared {
     /// Reads and verifies bytes `at..at + len` of a chunk, and returns them in the buffers they arrived in. With
-    /// `must_exist`, a chunk missing from every replica is retried until the deadline, because a fresh extent map
-    /// references it.
+    /// `must_exist`, a chunk missing from every replica is retried, because a fresh extent map references it.
     ///
     /// # Errors
     /// [`Refusal::NoChunk`] if a replica reports that and none returns the chunk; [`Refusal::BadSum`] if none returns
@@ -69,7 +76,7 @@ impl Shared {
             loop {
                 self.open()?;
                 let capability = self.sessions.of(space).map(|session| session.capability()).unwrap_or_default();
-                let (refusal, all_answered) = match self.get_round(space, get, &retry).await {
+                let Unread { refusal, all_answered, all_lack_it } = match self.get_round(space, get, &retry).await {
                     Ok(parts) => {
                         if let Some(cache) = self.disk_cache.get() {
                             cache.write(space, get, parts.clone()).await;
@@ -81,6 +88,10 @@ impl Shared {
 
                 match &refusal {
                     Refusal::NoChunk if !must_exist => return Err(Error::Refused(refusal)),
+                    Refusal::NoChunk if all_lack_it && began.elapsed() > LOST_AFTER => {
+                        let why = format!("chunk {} is lost: `weft backup heal` can put it back", place.chunk);
+                        return Err(Error::Refused(Refusal::DiskFailed { why }));
+                    }
                     _ if refusal.is_offline() || matches!(refusal, Refusal::BadSum { .. }) => {
                         bad_rounds += 1;
                         if bad_rounds == MAX_CORRUPT_ROUNDS {
@@ -127,15 +138,14 @@ impl Shared {
         })
     }
 
-    /// Tries the replicas in order until one returns intact data. Otherwise returns the most informative error, and
-    /// whether every replica replied.
-    async fn get_round(&self, space: SpaceId, get: GetChunk, retry: &Retry) -> Result<Vec<Bytes>, (Refusal, bool)> {
+    /// Tries the replicas in order until one returns intact data.
+    async fn get_round(&self, space: SpaceId, get: GetChunk, retry: &Retry) -> Result<Vec<Bytes>, Unread> {
         let mut replicas = self.replicas_to_read(&get).into_iter();
         let mut asked = FuturesUnordered::new();
-        let mut worst = Refusal::Unknown { why: format!("no known chunk server for placement group {}", get.pg) };
-        let mut all_answered = true;
+        let refusal = Refusal::Unknown { why: format!("no known chunk server for placement group {}", get.pg) };
+        let mut unread = Unread { refusal, all_answered: true, all_lack_it: true };
 
-        let Some((node, addr)) = replicas.next() else { return Err((worst, false)) };
+        let Some((node, addr)) = replicas.next() else { return Err(Unread { all_answered: false, ..unread }) };
         asked.push(self.get_once(space, get, node, addr, retry));
 
         loop {
@@ -145,15 +155,16 @@ impl Shared {
                 answer = asked.next() => match answer {
                     Some(Ok(bytes)) => return Ok(bytes),
                     Some(Err(refusal)) => {
-                        all_answered &= !matches!(refusal, Refusal::Unknown { .. });
-                        worst = more_informative(worst, refusal);
+                        unread.all_answered &= !matches!(refusal, Refusal::Unknown { .. });
+                        unread.all_lack_it &= refusal == Refusal::NoChunk;
+                        unread.refusal = more_informative(unread.refusal, refusal);
                         match replicas.next() {
                             Some((node, addr)) => asked.push(self.get_once(space, get, node, addr, retry)),
-                            None if asked.is_empty() => return Err((worst, all_answered)),
+                            None if asked.is_empty() => return Err(unread),
                             None => {}
                         }
                     }
-                    None => return Err((worst, all_answered)),
+                    None => return Err(unread),
                 },
                 () = hedge, if replicas.len() > 0 => {
                     if let Some((node, addr)) = replicas.next() {

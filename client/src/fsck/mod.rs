@@ -91,7 +91,7 @@ impl Client {
             }
 
             let mut scope = Scope { spaces: BTreeMap::new(), groups: BTreeSet::new(), partial };
-            for volume in map.volumes.iter().filter(|volume| volume.ready) {
+            for volume in map.volumes.iter().filter(|volume| volume.ready || volume.is_retained()) {
                 if !partial || options.volumes.contains(&volume.name) {
                     scope.spaces.insert(volume.space, volume.group);
                     scope.groups.insert(volume.group);

@@ -7,7 +7,7 @@ use weft_core::ids::{GroupId, NodeId, SpaceId};
 use weft_core::machine::ReferencedChunk;
 use weft_core::storage::{Checked, Fault, StorageAsk, StorageReply};
 
-use super::report::{DamageKind, DamagedChunk, FsckReport, MAX_FINDINGS};
+use super::report::{DamageKind, DamagedChunk, FsckReport, MAX_DAMAGE};
 use super::rpc::Rpc;
 use super::{FsckOptions, FsckProgress, ProgressCallback};
 use crate::error::Result;
@@ -46,12 +46,16 @@ fn add(report: &mut FsckReport, space: SpaceId, page: Checked) {
     report.bytes += page.bytes;
 
     for (ReferencedChunk { chunk, pg, len }, (fault, why)) in page.faults {
-        if report.damage.len() >= MAX_FINDINGS {
+        if report.damage.len() >= MAX_DAMAGE {
             report.more_damage += 1;
             continue;
         }
 
-        let what = if fault == Fault::Missing { DamageKind::Missing } else { DamageKind::Rotten };
+        let what = match fault {
+            Fault::Missing => DamageKind::Missing,
+            Fault::Archived => DamageKind::Unreadable,
+            _ => DamageKind::Rotten,
+        };
         let node = NodeId(0);
         report.damage.push(DamagedChunk {
             space,

@@ -4,6 +4,8 @@ use weft_core::ids::{ChunkId, GroupId, Ino, NodeId, PgId, SpaceId};
 
 /// Maximum number of findings of one kind that a report lists individually.
 pub(super) const MAX_FINDINGS: usize = 10_000;
+/// The same for damaged replicas, whose files must all be named.
+pub(super) const MAX_DAMAGE: usize = 1_000_000;
 
 /// The findings of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -122,6 +124,13 @@ pub struct DamagedChunk {
     pub files: Vec<DamagedFile>,
 }
 
+impl DamagedChunk {
+    /// Whether no intact copy is known.
+    pub fn is_lost(&self) -> bool {
+        self.whole_on.is_empty()
+    }
+}
+
 /// A file that references a damaged chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DamagedFile {
@@ -129,7 +138,8 @@ pub struct DamagedFile {
     pub volume: String,
     /// Its inode.
     pub ino: Ino,
-    /// Its first few paths in the volume. Empty if the file is unlinked, and either still open or about to be deleted.
+    /// Its paths in the volume, and then those in `/.snapshot/NAME`. Empty if the file is unlinked, and either still open
+    /// or about to be deleted.
     pub paths: Vec<Vec<u8>>,
 }
 

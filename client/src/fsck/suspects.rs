@@ -9,7 +9,7 @@ use weft_proto::pb;
 
 use super::chunks::serving;
 use super::cursor::Key;
-use super::report::{DamageKind, DamagedChunk, DamagedFile, FsckReport, MAX_FINDINGS};
+use super::report::{DamageKind, DamagedChunk, DamagedFile, FsckReport, MAX_DAMAGE};
 use super::rpc::{Rpc, piece};
 use super::{FsckProgress, ProgressCallback, Scope};
 use crate::error::{Error, Result};
@@ -18,6 +18,8 @@ use crate::error::{Error, Result};
 const RECHECK_DELAY: Duration = Duration::from_secs(1);
 /// Replicas or chunks in one request.
 const BATCH_SIZE: usize = 256;
+/// Chunks in one search, which reads all extents of their space.
+const SEARCH_SIZE: usize = 4096;
 
 /// A chunk replica that failed the first check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +39,7 @@ pub(super) struct Suspects {
 impl Suspects {
     /// Adds a suspect, ignoring duplicates.
     pub(super) fn add(&mut self, suspect: Suspect) {
-        if self.found.len() < MAX_FINDINGS {
+        if self.found.len() < MAX_DAMAGE {
             self.found.entry((suspect.key, suspect.on)).or_insert(suspect);
         } else {
             self.more += 1;
@@ -183,21 +185,29 @@ async fn recheck_replicas(
 
 /// Finds the files that reference damaged chunks.
 pub(super) async fn find_files(rpc: &Rpc, scope: &Scope, report: &mut FsckReport, watch: ProgressCallback<'_>) {
-    let mut by_space: BTreeMap<SpaceId, BTreeSet<ChunkId>> = BTreeMap::new();
-    for damaged in &report.damage {
-        by_space.entry(damaged.space).or_default().insert(damaged.chunk);
+    // For each chunk, the positions of its findings.
+    let mut by_space: BTreeMap<SpaceId, BTreeMap<ChunkId, Vec<usize>>> = BTreeMap::new();
+    for (at, damaged) in report.damage.iter().enumerate() {
+        by_space.entry(damaged.space).or_default().entry(damaged.chunk).or_default().push(at);
     }
 
-    for (space, chunks) in by_space {
+    for (space, findings) in by_space {
         let Some(group) = scope.spaces.get(&space) else { continue };
-        watch(FsckProgress { what: "files of damaged chunks".into(), done: chunks.len() as u64, bytes: 0 });
-        let chunks: Vec<ChunkId> = chunks.into_iter().collect();
-        for chunks in chunks.chunks(BATCH_SIZE) {
-            match files_of(rpc, *group, space, chunks).await {
-                Ok(files) => {
+        watch(FsckProgress { what: "files of damaged chunks".into(), done: findings.len() as u64, bytes: 0 });
+
+        let chunks: Vec<ChunkId> = findings.keys().copied().collect();
+        let mut batches: Vec<&[ChunkId]> = chunks.chunks(SEARCH_SIZE).collect();
+        while let Some(batch) = batches.pop() {
+            match files_of(rpc, *group, space, batch).await {
+                Ok((_, true)) if batch.len() > 1 => batches.extend(batch.chunks(batch.len().div_ceil(2))),
+                Ok((files, is_truncated)) => {
+                    if is_truncated {
+                        report.unseen(format!("further files that have chunk {}", batch[0]));
+                    }
                     for (chunk, file) in files {
-                        let of_it = |damaged: &&mut DamagedChunk| damaged.space == space && damaged.chunk == chunk;
-                        report.damage.iter_mut().filter(of_it).for_each(|damaged| damaged.files.push(file.clone()));
+                        for at in findings.get(&chunk).into_iter().flatten() {
+                            report.damage[*at].files.push(file.clone());
+                        }
                     }
                 }
                 Err(error) => report.unseen(format!("the files of damaged chunks of space {space}: {error}")),
@@ -206,12 +216,13 @@ pub(super) async fn find_files(rpc: &Rpc, scope: &Scope, report: &mut FsckReport
     }
 }
 
+/// Also returns whether there are more.
 async fn files_of(
     rpc: &Rpc,
     group: GroupId,
     space: SpaceId,
     chunks: &[ChunkId],
-) -> Result<Vec<(ChunkId, DamagedFile)>> {
+) -> Result<(Vec<(ChunkId, DamagedFile)>, bool)> {
     let mut pieces = rpc
         .leader(group, |mut client, envelope| {
             let chunks = chunks.iter().copied().map(convert::chunk_ref).collect();
@@ -238,7 +249,7 @@ async fn files_of(
         }
 
         if piece.end {
-            return Ok(found);
+            return Ok((found, piece.more));
         }
     }
 }

@@ -132,6 +132,12 @@ pub enum Problem {
     WritesUnavailable { replication: u8 },
     /// The cluster has had a backup, but none for two days.
     BackupOverdue { days: u64 },
+    /// The cluster's latest backup in a repository lacks data, or is damaged.
+    BackupIncomplete { repository: String },
+    /// The last verification of a repository has found damaged backups.
+    BackupsDamaged { repository: String, backups: u32 },
+    /// Some data of a repository has not been read for long.
+    BackupUnverified { repository: String, days: u64 },
     /// The cluster is a standby, and its last attempt to catch up failed.
     StandbyStalled { site: String, why: String },
     /// A restore into the cluster is running, or was interrupted.
@@ -188,8 +194,8 @@ impl Problem {
             NodeTooOld { .. } => "install a newer weft on the node",
             ChunksAwaitingRepair { unrecoverable: 0, .. } => "wait for the repair; if it recurs, replace the disk",
             ChunksAwaitingRepair { .. } => {
-                "restart any nodes that are down; `weft fsck` lists the affected files, and `weft mirror verify \
-                 --deep` repairs those of a mirror"
+                "restart any nodes that are down; `weft fsck` lists the affected files, and `weft backup heal` or, for a \
+                 mirror, `weft mirror verify --deep` repairs them"
             }
             Backfilling { .. } => {
                 "wait, or raise `chunks.catch_up_mib_s` on the node and restart it; if it makes no progress, restart \
@@ -210,7 +216,7 @@ impl Problem {
                 "with its data directory, run `weft cluster join --reinstate`; else `weft cluster accept-chunk-loss`"
             }
             ChunksLost { .. } => {
-                "restore or delete the files that `weft fsck` lists; `weft mirror verify --deep` repairs a mirror"
+                "`weft fsck` lists the files, and `weft backup heal` mends them; for a mirror, `weft mirror verify --deep`"
             }
             TooFewChunkNodes { .. } => "start another chunk node",
             VolumeNotReady { .. } => "wait, and check that the volume's metadata group has a leader",
@@ -252,9 +258,16 @@ impl Problem {
                 "restore the store or the key file; `weft tier update NAME` renews the credentials"
             }
             TierObjectsLost { .. } => {
-                "`weft fsck --deep` names the files; restore the objects, or the files from a backup"
+                "`weft fsck --deep` names the files; restore the objects, or run `weft backup heal`"
             }
             BackupOverdue { .. } => "run `weft backup create`, and see `systemctl status weft-backup`",
+            BackupIncomplete { .. } => {
+                "run `weft backup create`, which stores damaged data again and lists the files that it cannot read"
+            }
+            BackupsDamaged { .. } => {
+                "run `weft backup create` and `weft backup verify`, and prune the backups that stay damaged"
+            }
+            BackupUnverified { .. } => "run `weft backup verify --deep`, and see `systemctl status weft-backup`",
             StandbyStalled { .. } => "it keeps trying; if the source is lost, run `weft site failover SITE`",
             ClockSkewed { .. } => "set the wrong clock, and keep all machines in step with NTP",
             ClockJumped { .. } => "set the clock if it is wrong; otherwise the cluster takes the new time within a day",
@@ -325,6 +338,9 @@ impl Problem {
             TierObjectsLost { .. } => ("tier_objects_lost", Critical),
             MirrorStalled { .. } => ("mirror_stalled", Degraded),
             BackupOverdue { .. } => ("backup_overdue", Warning),
+            BackupIncomplete { .. } => ("backup_incomplete", Warning),
+            BackupsDamaged { .. } => ("backups_damaged", Warning),
+            BackupUnverified { .. } => ("backup_unverified", Warning),
             StandbyStalled { .. } => ("standby_stalled", Degraded),
             RestoreUnfinished => ("restore_unfinished", Warning),
             ClockSkewed { .. } => ("clock_skewed", Warning),
@@ -451,11 +467,14 @@ impl fmt::Display for Problem {
                 write!(f, "no placement group with replication {replication} accepts writes")
             }
             BackupOverdue { days } => write!(f, "the last backup is {days} days old"),
+            BackupIncomplete { repository } => write!(f, "the latest backup in {repository} is incomplete or damaged"),
+            BackupsDamaged { repository, backups } => write!(f, "{repository} has damaged backups: {backups}"),
+            BackupUnverified { repository, days } => write!(f, "{repository} has not been verified for {days} days"),
             StandbyStalled { site, why } => write!(f, "this standby cannot catch up with site {site}: {why}"),
             RestoreUnfinished => write!(f, "a restore into this cluster has not finished"),
             TierUnavailable { nodes, why, .. } => write!(f, "{why} (on node {})", list(nodes)),
             TierObjectsLost { tier, volume, objects } => {
-                write!(f, "tier {tier} has missing or damaged objects of volume {volume}: {objects}")
+                write!(f, "tier {tier} has missing, damaged or archived objects of volume {volume}: {objects}")
             }
             MirrorStalled { volume, why } => write!(f, "mirror {volume} is stalled: {why}"),
             MirrorWaiting { volume, why } => write!(f, "mirror {volume} has been waiting for over an hour: {why}"),

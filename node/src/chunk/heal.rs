@@ -238,7 +238,9 @@ async fn repair_corrupt(shared: &Shared, key: ChunkKey) -> Result<Outcome, Refus
         },
         // This server cannot decide that the chunk was deleted, so it keeps its copy.
         Fetched::Gone => Ok(Outcome::Failed { no_intact_copy: true, why: Refusal::NoChunk }),
-        Fetched::Unavailable { all_answered, why } => Ok(Outcome::Failed { no_intact_copy: all_answered, why }),
+        Fetched::Unavailable { all_answered, why } => {
+            Ok(Outcome::Failed { no_intact_copy: all_answered || pg.members.len() == 1, why })
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use weft_core::ids::{GroupId, SiteId, SpaceId};
+use weft_core::image::backups;
 use weft_core::image::handover::{Claim, Role, Takeover};
 use weft_core::image::import::{self, Import, Phase, Supplier};
 use weft_core::image::intake::{self, ImageStep};
@@ -30,6 +31,11 @@ impl Images {
                 Refusal::check_size("the backup's id", backup.len() as u64, MAX_ID)?;
                 step(system, ImageStep::NoteBackup { began }).await?;
                 note("backup created", format!("backup {backup}")).await?;
+                return Ok(ImageReply::Done);
+            }
+            ImageAsk::NoteRepository(report) => {
+                Refusal::check_size("the location", report.location.len() as u64, backups::MAX_LOCATION_BYTES as u64)?;
+                step(system, ImageStep::NoteRepository(report)).await?;
                 return Ok(ImageReply::Done);
             }
             ImageAsk::AllowStandby { site, on } => {

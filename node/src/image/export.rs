@@ -1,26 +1,22 @@
-//! Serves this cluster's image: views of a group's records, and the chunks that they reference.
+//! Serves this cluster's image: views of a group's records, and holds on the chunks that they reference.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use weft_core::ids::{ChunkId, GroupId, SpaceId};
+use weft_core::ids::GroupId;
 use weft_core::image::intake::{self, ImageStep};
 use weft_core::image::patch::{self, MarkedView, Plan};
 use weft_core::image::{self, Description, Digest, END, ImageAsk, ImageReply, PageSize, Part, handover, hold};
 use weft_core::level::FeatureLevel;
-use weft_core::limits::MAX_CHUNK;
-use weft_core::machine::{self, ChunkState};
 use weft_core::refusal::Refusal;
 use weft_core::view::View;
-use weft_proto::image::{MAX_BATCH, unexpected};
+use weft_proto::image::unexpected;
 
 use super::{Images, Sender, step};
-use crate::chunk::index::ChunkKey;
 use crate::meta::Group;
 use crate::meta::watches::Scope;
 use crate::site::lead::Act;
@@ -32,8 +28,6 @@ const VIEW_TIMEOUT: Duration = Duration::from_secs(hold::TERM_S as u64);
 const MAX_SUMMARIES: usize = 128;
 /// A patch with more records than this for each range consists of merged ranges.
 const COARSE_RECORDS: usize = 4;
-/// Concurrent chunk reads of one request.
-const READS: usize = 16;
 
 type SharedView = Arc<dyn View + Send + Sync>;
 
@@ -129,6 +123,9 @@ impl Images {
                 }
             }
             ImageAsk::Fetch { space, chunks } => self.fetch(group, space, &chunks).await.map(ImageReply::Data),
+            ImageAsk::FetchEach { space, chunks } => {
+                Box::pin(self.fetch_each(group, space, &chunks)).await.map(ImageReply::Fetched)
+            }
             _ => Err(unexpected()),
         }
     }
@@ -168,46 +165,6 @@ impl Images {
         }
         Ok((ImageReply::Found { stamp, cluster, now: leader.trust_admin.clock.now() }, view))
     }
-
-    async fn fetch(&self, group: &Group, space: SpaceId, chunks: &[ChunkId]) -> Result<Vec<Bytes>, Refusal> {
-        Refusal::check_size("the list of chunks", chunks.len() as u64, MAX_BATCH as u64)?;
-        let states = |view: &dyn View| chunks.iter().map(|chunk| machine::chunk_state(view, space, *chunk)).collect();
-        let states: Vec<ChunkState> = group.read(states).await?;
-
-        let mut wanted = Vec::new();
-        for (chunk, state) in chunks.iter().copied().zip(states) {
-            let (ChunkState::Named { pg, len, .. } | ChunkState::Freed { pg, len }) = state else {
-                return Err(collected(chunk));
-            };
-            wanted.push((ChunkKey { pg, space, chunk }, len));
-        }
-        Refusal::check_size("the chunks", wanted.iter().map(|(_, len)| u64::from(*len)).sum(), MAX_CHUNK.into())?;
-
-        let read = |(key, len): (ChunkKey, u32)| async move {
-            match self.copier.read(key, len).await {
-                Ok((data, _)) => Ok(data),
-                Err(Refusal::NoChunk) if !is_referenced(group, key)? => Err(collected(key.chunk)),
-                Err(refusal @ (Refusal::NoChunk | Refusal::BadSum { .. })) => {
-                    let why = format!("no replica of chunk {} can be read ({refusal}): run `weft fsck`", key.chunk);
-                    Err(Refusal::Unknown { why })
-                }
-                Err(refusal) => Err(refusal),
-            }
-        };
-        futures::stream::iter(wanted).map(read).buffered(READS).try_collect().await
-    }
-}
-
-fn is_referenced(group: &Group, key: ChunkKey) -> Result<bool, Refusal> {
-    let state = group.read_local(|view| machine::chunk_state(view, key.space, key.chunk))?;
-    Ok(matches!(state, ChunkState::Named { .. }))
-}
-
-/// The error for a chunk that was deleted after its hold had lapsed. It needs no operator: the next image lacks it.
-fn collected(chunk: ChunkId) -> Refusal {
-    let why =
-        format!("chunk {chunk} was deleted, because the transfer paused for minutes or a clock jumped; start it again");
-    Refusal::InUse { why }
 }
 
 fn found(group: &Group, view: &dyn View) -> Result<ImageReply, weft_core::view::ViewError> {

@@ -1,6 +1,6 @@
 //! Backups and standbys, on a metadata node. `weft_core::image` decides; this module does the I/O.
 //!
-//! - `export`: serves this cluster's image. `receive`: stages another cluster's.
+//! - `export`: serves this cluster's image, and `fetch` its chunks. `receive`: stages another cluster's.
 //! - `rounds`: the keys that have changed since each standby's last rounds.
 //! - `control`: the requests that start and end an import. `driver`: takes it through its phases.
 //! - `claims`: what this cluster tells a source or a standby, and how it reacts to them.
@@ -14,6 +14,7 @@ mod clients;
 pub(crate) mod control;
 pub(crate) mod driver;
 mod export;
+mod fetch;
 mod receive;
 mod rounds;
 mod withdraw;
@@ -41,6 +42,7 @@ use weft_proto::pb::image_server::{self, ImageServer};
 use weft_proto::{pb, status};
 
 use self::export::Views;
+use self::fetch::Downloads;
 use self::rounds::Rounds;
 use crate::governance::origin;
 use crate::meta::copier::Copier;
@@ -60,6 +62,7 @@ pub(crate) struct Images {
     groups: Arc<Groups>,
     copier: Copier,
     views: Arc<Views>,
+    downloads: Arc<Downloads>,
     rounds: Arc<Rounds>,
     /// The last site that was found to accept writes too, and when.
     rival: Arc<Mutex<Option<(SiteId, Instant)>>>,
@@ -80,6 +83,7 @@ impl Images {
             groups,
             copier,
             views: Arc::default(),
+            downloads: Arc::default(),
             rounds: Arc::default(),
             rival: Arc::default(),
             fenced: Arc::default(),
@@ -128,11 +132,15 @@ impl Images {
             ImageAsk::Withdraw { space, list } => {
                 Box::pin(self.withdraw(&group, space, list)).await.map(|()| ImageReply::Done)
             }
+            ImageAsk::PutBack { space, chunk, data } => {
+                Box::pin(self.put_back(sender, &group, space, chunk, data)).await.map(|()| ImageReply::Done)
+            }
             ImageAsk::Compare { .. }
             | ImageAsk::Missing { .. }
             | ImageAsk::Referenced { .. }
             | ImageAsk::Find { .. }
             | ImageAsk::Store { .. }
+            | ImageAsk::StoreLost { .. }
             | ImageAsk::Stage { .. }
             | ImageAsk::StagePatch { .. }
             | ImageAsk::Continuity => self.receive(&group, ask).await,

@@ -15,7 +15,7 @@ use weft_proto::image::{MAX_BATCH, unexpected};
 use super::{Images, step};
 use crate::env::Rng;
 use crate::meta::Group;
-use crate::meta::upload::{Upload, upload};
+use crate::meta::upload::{Upload, choose, upload};
 
 /// Concurrent uploads of one request.
 const UPLOADS: usize = 64;
@@ -55,6 +55,16 @@ impl Images {
                 Refusal::check_size("the list of chunks", chunks.len() as u64, MAX_BATCH as u64)?;
                 let stored = futures::stream::iter(chunks).map(|(chunk, data)| self.store(space, factor, chunk, data));
                 let chunks = stored.buffer_unordered(UPLOADS).try_collect().await?;
+                step(group, ImageStep::Receive { round, space, chunks }).await.map(|_| ImageReply::Done)
+            }
+            ImageAsk::StoreLost { round, space, factor, chunks } => {
+                Refusal::check_size("the list of chunks", chunks.len() as u64, MAX_BATCH as u64)?;
+                let map = self.copier.map.get();
+                let place = |(chunk, len)| {
+                    let (pg, _) = choose(&self.copier.peers, &map, &ByChunk(chunk), factor)?;
+                    Ok(ReferencedChunk { chunk, pg: pg.id, len })
+                };
+                let chunks = chunks.into_iter().map(place).collect::<Result<_, Refusal>>()?;
                 step(group, ImageStep::Receive { round, space, chunks }).await.map(|_| ImageReply::Done)
             }
             ImageAsk::Continuity => Ok(ImageReply::Continuity(group.watches().continuity(self.copier.rng.roll()))),

@@ -273,24 +273,49 @@ impl Copier {
 
     /// Reads a chunk from any member that has a replica of it.
     pub(crate) async fn read_replica(&self, key: ChunkKey, len: u32) -> Result<(Bytes, Vec<u32>), Refusal> {
-        let unknown = || Refusal::Unknown { why: format!("placement group {} is not known", key.pg) };
-        let pg = self.map.pg(key.pg).ok_or_else(unknown)?;
-        let mut last = Refusal::Unknown { why: format!("placement group {} has no member", key.pg) };
+        self.read_members(key, len).await.map_err(|unread| unread.last)
+    }
+
+    /// As [`Copier::read_replica`], and tells a lost chunk from one that is out of reach.
+    pub(crate) async fn read_members(&self, key: ChunkKey, len: u32) -> Result<(Bytes, Vec<u32>), Unread> {
+        let Some(pg) = self.map.pg(key.pg) else {
+            let why = format!("placement group {} is not known", key.pg);
+            return Err(Unread { last: Refusal::Unknown { why: why.clone() }, doubt: Some(why) });
+        };
         if let Some(own) = self.chunks.as_ref().filter(|own| pg.members.iter().any(|member| own.is(member.replica)))
             && let Ok(Ok(read)) = tokio::time::timeout(LOCAL_READ_TIMEOUT, own.read_here(key, len)).await
         {
             return Ok(read);
         }
+
+        let mut last = Refusal::Unknown { why: format!("placement group {} has no member", key.pg) };
+        let mut doubt = None;
         for state in [MemberState::Serving, MemberState::Leaving, MemberState::Behind, MemberState::Away] {
             for member in pg.members.iter().filter(|member| member.state == state) {
-                match read_from_member(&self.peers, key, len, member.replica, Reach::Replica).await {
+                last = match read_from_member(&self.peers, key, len, member.replica, Reach::Replica).await {
                     Ok(chunk) => return Ok((chunk.data, chunk.sums)),
-                    Err(refusal) => last = refusal,
+                    Err(refusal) => refusal,
+                };
+
+                let was_replaced = self.map.get().node_of(member.replica).is_none();
+                if !was_replaced && !matches!(last, Refusal::NoChunk | Refusal::BadSum { .. }) {
+                    doubt = Some(format!("node {}: {last}", member.replica.node));
                 }
             }
         }
-        Err(last)
+
+        if self.map.pg(key.pg).is_none_or(|now| now.epoch != pg.epoch) {
+            doubt = Some(format!("placement group {} has changed meanwhile", key.pg));
+        }
+        Err(Unread { last, doubt })
     }
+}
+
+/// Why no replica of a chunk was read.
+pub(crate) struct Unread {
+    last: Refusal,
+    /// Why that does not prove the chunk lost.
+    pub(crate) doubt: Option<String>,
 }
 
 #[cfg(test)]

@@ -34,16 +34,43 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// A leader's walks through the spaces of its group. It starts empty in every term.
 #[derive(Default)]
-pub(crate) struct Losses(Mutex<BTreeMap<SpaceId, Walk>>);
+pub(crate) struct Losses {
+    walks: Mutex<BTreeMap<SpaceId, Walk>>,
+    /// In a standby's system group: the spaces with chunks that the source has lost too.
+    shared: Mutex<BTreeSet<SpaceId>>,
+    /// When the standby was first seen to have taken over.
+    thawed: Mutex<Option<Instant>>,
+}
 
 impl Losses {
     pub(crate) fn clear(&self) {
-        self.0.lock().clear();
+        self.walks.lock().clear();
+        self.shared.lock().clear();
     }
 
     /// The spaces that are known to have lost chunks.
     pub(crate) fn spaces(&self) -> Vec<SpaceId> {
-        self.0.lock().iter().filter(|(_, walk)| walk.has_loss).map(|(space, _)| *space).collect()
+        self.walks.lock().iter().filter(|(_, walk)| walk.has_loss).map(|(space, _)| *space).collect()
+    }
+
+    pub(crate) fn shared(&self) -> BTreeSet<SpaceId> {
+        self.shared.lock().clone()
+    }
+
+    /// As [`Losses::shared`], for the status. After a takeover they count until the walks have had time to find them.
+    pub(crate) fn inherited(&self, is_frozen: bool) -> BTreeSet<SpaceId> {
+        let mut thawed = self.thawed.lock();
+        let mut shared = self.shared.lock();
+        if is_frozen || shared.is_empty() {
+            *thawed = None;
+        } else if thawed.get_or_insert_with(Instant::now).elapsed() > FIRST_PAUSE + 2 * RETRY_PAUSE {
+            shared.clear();
+        }
+        shared.clone()
+    }
+
+    pub(crate) fn set_shared(&self, spaces: BTreeSet<SpaceId>) {
+        *self.shared.lock() = spaces;
     }
 }
 
@@ -94,7 +121,7 @@ impl Finder {
         let now = Instant::now();
         let first = now + self.interval.unwrap_or(FIRST_PAUSE).min(FIRST_PAUSE);
 
-        let mut walks = group.losses().0.lock();
+        let mut walks = group.losses().walks.lock();
         walks.retain(|space, _| spaces.contains(space));
 
         let mut due = Vec::new();
@@ -114,7 +141,7 @@ impl Finder {
     async fn advance(&self, group: &Group, space: SpaceId, after: Option<ChunkId>) {
         let checked = self.check(group, space, after).await;
 
-        let mut walks = group.losses().0.lock();
+        let mut walks = group.losses().walks.lock();
         let Some(walk) = walks.get_mut(&space) else { return };
         match checked {
             Ok(page) => walk.note(page, Instant::now(), self.interval),

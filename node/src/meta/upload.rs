@@ -38,17 +38,26 @@ pub(crate) async fn upload(
     rng: &dyn Rng,
     what: Upload,
 ) -> Result<u32, Refusal> {
-    let groups = healthiest(map, what.factor);
+    let (pg, to) = choose(peers, map, rng, what.factor)?;
+    upload_to(peers, own, map, pg, to, what).await.map(|()| pg.id.0)
+}
+
+/// A placement group for a new chunk, and the member that takes it.
+pub(crate) fn choose<'a>(
+    peers: &Peers,
+    map: &'a ClusterMap,
+    rng: &dyn Rng,
+    factor: u8,
+) -> Result<(&'a Pg, ReplicaId), Refusal> {
+    let groups = healthiest(map, factor);
     let uniform = |random: u64| groups.get((random % groups.len().max(1) as u64) as usize).map(|(pg, _)| *pg);
     let seed = rng.roll();
     let chosen = peers.map().write_weights().draw(seed, uniform).next().or_else(|| uniform(seed)).map(|pg| pg.id);
 
-    let Some((pg, to)) = groups.iter().copied().find(|(pg, _)| Some(pg.id) == chosen) else {
-        return Err(Refusal::Unknown {
-            why: format!("no placement group with replication factor {} is writable", what.factor),
-        });
-    };
-    upload_to(peers, own, map, pg, to, what).await.map(|()| pg.id.0)
+    let found = groups.iter().copied().find(|(pg, _)| Some(pg.id) == chosen);
+    found.ok_or_else(|| Refusal::Unknown {
+        why: format!("no placement group with replication factor {factor} is writable"),
+    })
 }
 
 /// Stores a chunk in the placement group `pg`, through its member `to`.

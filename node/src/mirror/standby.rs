@@ -5,7 +5,8 @@
 //! that it still has what the standby took from it, by its count of the standby's rounds.
 //!
 //! Before that, the standby fetches the chunks that it has lost (`audit`, `repair`). While it may lack any, it goes on
-//! applying changes, but does not count as caught up and takes no last round.
+//! applying changes, but does not count as caught up and takes no last round. A chunk that the source has lost too
+//! holds up nothing: it is entered without data, and the status names its volume.
 
 mod audit;
 mod baseline;
@@ -17,7 +18,7 @@ mod tests;
 mod transfer;
 mod withdrawals;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -86,6 +87,8 @@ struct Source {
     counts: Mutex<BTreeMap<GroupId, u64>>,
     /// Those that this round has opened.
     views: Mutex<BTreeMap<GroupId, MarkedView>>,
+    /// The spaces with chunks that it could not supply in this round.
+    lost: Mutex<BTreeSet<SpaceId>>,
 }
 
 #[async_trait::async_trait]
@@ -120,6 +123,10 @@ impl Source {
         #[cfg(test)]
         let call = faults::inject(self.link.site, call);
         call.await
+    }
+
+    fn note_lost(&self, space: SpaceId) {
+        self.lost.lock().insert(space);
     }
 
     fn marks(&self) -> Marks {
@@ -234,7 +241,7 @@ impl Standby {
         }
         let source = source.as_ref().map_err(Refusal::clone)?;
         let repairer = repairer.map_err(|why| Refusal::Unknown { why })?;
-        let gaps = self.audit.trouble().map(str::to_string);
+        let gaps = self.audit.trouble().or(plan.and(self.audit.obstacle())).map(str::to_string);
 
         if plan.is_some() && !stop_source(mirrors, system, source, plan).await? {
             return Ok(Duration::ZERO);
@@ -283,10 +290,19 @@ impl Standby {
         export.close(true).await;
         let (now, round, scan) = received?;
 
+        // The next walk asks for these chunks again, and only then may a round be the last.
+        let mut lost = std::mem::take(&mut *source.lost.lock());
+        let is_whole = lost.is_empty() && gaps.is_none();
+        if !lost.is_empty() {
+            lost.extend(system.losses().shared());
+            system.losses().set_shared(lost);
+            self.audit.distrust();
+        }
+
         // If the commit fails, it is unknown which of the two rounds the cluster has.
         let was_full = self.applied.take().is_none();
         let commit = |mut role: Role| {
-            let is_last = plan.is_some() && role.plan() == plan && gaps.is_none();
+            let is_last = plan.is_some() && role.plan() == plan && is_whole;
             let mut known = role.import.take().ok_or_else(no_import)?;
             if let Some(why) = &gaps {
                 known = known.commit_with_gaps(round, why)?;
@@ -344,7 +360,7 @@ impl Standby {
             id => id,
         };
         let counts = Mutex::new(marks.counts.iter().copied().collect());
-        Ok(Source { link, name, marks_id, counts, views: Mutex::default() })
+        Ok(Source { link, name, marks_id, counts, views: Mutex::default(), lost: Mutex::default() })
     }
 
     async fn connect(&mut self, mirrors: &Arc<Mirrors>, site: SiteId, name: &str) -> Result<Link, Refusal> {

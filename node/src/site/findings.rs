@@ -7,6 +7,7 @@ use prometheus_client::registry::Registry;
 use weft_core::access::principal::Principal;
 use weft_core::governance::{doubts, service_users};
 use weft_core::ids::{GroupId, VolumeId};
+use weft_core::image::backups::{self, RepositoryReport};
 use weft_core::image::import::{self, Import, Supplier};
 use weft_core::machine;
 use weft_core::site::{ClusterMap, tolerance, trust};
@@ -28,6 +29,8 @@ pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &C
     findings.mirrors = mirror::troubles(groups, map);
     if let Some(system) = groups.group(GroupId::SYSTEM) {
         findings.last_backup = system.read_local(import::last_backup).ok().flatten().map_or(0, |began| began.secs);
+        let repositories = system.read_local(backups::reports).unwrap_or_default();
+        findings.repositories = repositories.into_iter().map(repository_report).collect();
         match system.read_local(import::state).ok().flatten().filter(Import::is_active) {
             Some(import) if import.is_fenced() => {
                 let report = import_report(import);
@@ -40,6 +43,8 @@ pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &C
     for group in groups.led() {
         let stalled = group.consensus().stalled_voters().into_iter();
         findings.stalled_replicas.extend(stalled.map(|node| pb::StalledReplica { group: group.id().0, node: node.0 }));
+        let inherited = group.losses().inherited(group.is_frozen());
+        findings.spaces_with_lost_chunks.extend(inherited.iter().map(|space| space.0));
         if group.is_frozen() {
             continue;
         }
@@ -58,7 +63,20 @@ pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &C
             findings.volumes_without_records.extend(volumes_without_records(&group, map).iter().map(|id| id.0));
         }
     }
+
+    findings.spaces_with_lost_chunks.sort_unstable();
+    findings.spaces_with_lost_chunks.dedup();
     findings
+}
+
+fn repository_report(report: RepositoryReport) -> pb::BackupRepository {
+    pb::BackupRepository {
+        location: report.location,
+        verified: report.verified.map_or(0, |time| time.secs),
+        is_incomplete: report.is_incomplete,
+        damaged: report.damaged.unwrap_or(0),
+        known_since: report.known_since.secs,
+    }
 }
 
 fn import_report(import: Import) -> pb::ImportReport {
@@ -138,6 +156,15 @@ pub(crate) fn metrics(findings: &pb::NodeFindings, map: &ClusterMap, admin_left_
     let age = |since: i64| u64::try_from(now_s - since).unwrap_or(0);
     if findings.last_backup != 0 {
         gauge("backup_age_seconds", "Time since the last complete backup began", age(findings.last_backup));
+    }
+    if !findings.repositories.is_empty() {
+        let incomplete = count(findings.repositories.iter().filter(|repository| repository.is_incomplete).count());
+        gauge("backups_incomplete", "Repositories whose latest backup lacks data, or is damaged", incomplete);
+        let damaged = findings.repositories.iter().map(|repository| u64::from(repository.damaged)).sum();
+        gauge("backups_damaged", "Backups that the last verification found damaged", damaged);
+    }
+    if let Some(oldest) = findings.repositories.iter().map(|known| known.verified).filter(|time| *time != 0).min() {
+        gauge("backup_verified_age_seconds", "Time within which all data of the backups was read", age(oldest));
     }
     if let Some(standby) = findings.import.as_ref().filter(|import| import.current != 0) {
         gauge("standby_lag_seconds", "Age of the copy that this standby has", age(standby.current));

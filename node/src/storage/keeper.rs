@@ -30,6 +30,8 @@ pub(super) const PAGE: usize = 512;
 pub(super) const PAGE_PAUSE: Duration = Duration::from_millis(2);
 /// Chunks that this node moves at a time.
 pub(super) const TRANSFERS: usize = 4;
+/// After this many failed scrubs in a row, the status shows why.
+const MAX_FAILED_SCRUBS: u32 = 3;
 
 /// What the leader knows of a space.
 #[derive(Default)]
@@ -40,10 +42,32 @@ pub(super) struct SpaceState {
     pub(super) janitor_trouble: Option<String>,
     /// The uploads that failed in the mover's present pass.
     pub(super) failed_uploads: usize,
-    /// The referenced chunks whose objects are missing or damaged, with the name of their tier.
+    /// The referenced chunks whose objects are missing, damaged or archived, with the name of their tier.
     pub(super) lost: BTreeMap<ChunkId, String>,
     /// The tiers that the space has used in this term.
     pub(super) tiers: BTreeSet<TierId>,
+    /// For each tier's name, how many scrubs have failed in a row, and why.
+    failed_scrubs: BTreeMap<String, (u32, String)>,
+}
+
+impl SpaceState {
+    pub(super) fn note_scrub(&mut self, tier: String, failure: Option<Refusal>) {
+        let (count, _) = self.failed_scrubs.remove(&tier).unwrap_or_default();
+        self.failed_scrubs.extend(failure.map(|why| (tier, (count + 1, why.to_string()))));
+    }
+
+    fn troubles(&self, space: SpaceId) -> Vec<pb::TierTrouble> {
+        let mut troubles = Vec::new();
+        if let Some(tier) = self.lost.values().next().cloned() {
+            let lost_objects = self.lost.len() as u64;
+            troubles.push(pb::TierTrouble { tier, space: space.0, lost_objects, ..Default::default() });
+        }
+
+        for (tier, (_, why)) in self.failed_scrubs.iter().filter(|(_, (count, _))| *count >= MAX_FAILED_SCRUBS) {
+            troubles.push(pb::TierTrouble { tier: tier.clone(), why: why.clone(), ..Default::default() });
+        }
+        troubles
+    }
 }
 
 /// The spaces that this node works on.
@@ -55,12 +79,8 @@ impl Spaces {
         self.0.lock().get_mut(&space).map(use_it)
     }
 
-    pub(super) fn losses(&self) -> Vec<pb::TierTrouble> {
-        let loss = |(space, state): (&SpaceId, &SpaceState)| {
-            let tier = state.lost.values().next()?.clone();
-            Some(pb::TierTrouble { tier, why: String::new(), space: space.0, lost_objects: state.lost.len() as u64 })
-        };
-        self.0.lock().iter().filter_map(loss).collect()
+    pub(super) fn troubles(&self) -> Vec<pb::TierTrouble> {
+        self.0.lock().iter().flat_map(|(space, state)| state.troubles(*space)).collect()
     }
 }
 

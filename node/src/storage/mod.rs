@@ -2,7 +2,8 @@
 //!
 //! - On every node: `directory` keeps a copy of the system group's, and `tiers` the connections to the stores. `service`
 //!   answers requests.
-//! - On a chunk server: `reader` serves the chunks that it has no replica of, through the `cache`.
+//! - On a chunk server: `reader` serves the chunks that it has no replica of, through the `cache` and its
+//!   `doorkeeper`.
 //! - On a group's leader, `keeper` runs three tasks for each space: the `mover` uploads and recalls chunks, the
 //!   `janitor` deletes replicas and locators, and `scrub` compares the store with the locators. `disposal` deletes the
 //!   objects that no locator names.
@@ -10,6 +11,7 @@
 mod cache;
 mod directory;
 mod disposal;
+mod doorkeeper;
 mod janitor;
 pub(crate) mod keeper;
 mod mismatches;
@@ -149,7 +151,7 @@ impl Storage {
     /// What is wrong with the tiers, as far as this node knows.
     pub(crate) fn findings(&self) -> Vec<pb::TierTrouble> {
         let mut found = self.tier_troubles();
-        found.extend(self.spaces.losses());
+        found.extend(self.spaces.troubles());
         found
     }
 }

@@ -20,6 +20,7 @@ use weft_proto::pb::Reach;
 use super::Storage;
 use super::cache::{Blocks, Cache, Key};
 use super::directory::CALL_TIMEOUT;
+use super::doorkeeper::Doorkeeper;
 use crate::chunk::index::ChunkKey;
 use crate::chunk::read_from_member;
 use crate::env::Disk;
@@ -31,8 +32,6 @@ const PATIENCE: Duration = Duration::from_secs(2);
 const MAX_FLIGHTS: usize = 256;
 /// The fewest fetches that run at a time.
 const MIN_FETCHES: usize = 4;
-/// How often another member is asked for a chunk. Two with different maps could each take the other for the first.
-const MAX_RELAYS: usize = 30;
 const TRIM_INTERVAL: Duration = Duration::from_secs(2);
 const BUSY: Refusal = Refusal::Busy { retry_after_ms: 20 };
 
@@ -40,12 +39,16 @@ const BUSY: Refusal = Refusal::Busy { retry_after_ms: 20 };
 #[derive(Clone, Default)]
 struct Flight {
     location: Option<Location>,
+    /// Whether it waits for another member.
+    is_relayed: bool,
     result: Option<Result<Arc<Blocks>, Refusal>>,
 }
 
 pub(crate) struct Reader {
     storage: Arc<Storage>,
     cache: Cache,
+    /// Those of tiers, by pool.
+    doorkeepers: Mutex<BTreeMap<u64, Doorkeeper>>,
     flights: Mutex<BTreeMap<Key, watch::Receiver<Flight>>>,
     /// The last chunks, for their other pieces if the cache has no room. They are dropped when nothing is being fetched.
     recent: Mutex<VecDeque<(Key, Arc<Blocks>)>>,
@@ -61,6 +64,7 @@ impl Reader {
         Arc::new(Reader {
             storage,
             cache: Cache::open(disk, (settings.reserve_mib + 2 * settings.segment_mib) << 20).await,
+            doorkeepers: Mutex::default(),
             flights: Mutex::default(),
             recent: Mutex::default(),
             max_recent: concurrency,
@@ -77,11 +81,13 @@ impl Reader {
             let directory = self.storage.directory();
             if directory.version > 0 {
                 self.cache.trim(|pool| directory.cache_bytes(pool)).await;
+                self.doorkeepers.lock().iter_mut().for_each(|(pool, door)| door.trim(directory.cache_bytes(*pool)));
             }
 
             let before = std::mem::replace(&mut newest, self.recent.lock().back().map(|(key, _)| *key));
             if before == newest && self.flights.lock().is_empty() {
                 self.recent.lock().clear();
+                self.doorkeepers.lock().values_mut().for_each(Doorkeeper::end_run);
             }
         }
     }
@@ -113,9 +119,11 @@ impl Reader {
         let mut flight = self.join(key, reach)?;
         // The state tells what became of the wait.
         let _ = tokio::time::timeout(PATIENCE, flight.wait_for(|flight| flight.result.is_some())).await;
-        let Flight { location, result } = flight.borrow().clone();
+        let Flight { location, is_relayed, result } = flight.borrow().clone();
         match result {
             Some(result) => result.map(|chunk| chunk.covering(start, end)),
+            // Two members with different maps each take the other for the first.
+            None if is_relayed && reach != Reach::Any => Err(Refusal::NotServed { what: "a relayed chunk".into() }),
             None => Err(location.and_then(|location| self.outage(&location)).unwrap_or(BUSY)),
         }
     }
@@ -162,7 +170,7 @@ impl Reader {
         let location = located.locator.location;
         progress.send_modify(|flight| flight.location = Some(location));
 
-        let (chunk, _turn) = match self.fetch(key, &located, reach).await {
+        let (chunk, _turn) = match self.fetch(key, &located, reach, progress).await {
             Ok(fetched) => fetched,
             // The reader's extent map is out of date, and this makes it fetch a new one.
             Err(_) if located.is_freed => return Err(Refusal::NoChunk),
@@ -173,7 +181,14 @@ impl Reader {
         progress.send_modify(|flight| flight.result = Some(Ok(chunk.clone())));
 
         let pool = location.pool();
-        self.cache.insert((key.space, key.chunk), pool, self.storage.directory().cache_bytes(pool), &chunk).await;
+        let budget = self.storage.directory().cache_bytes(pool);
+        let id = (key.space, key.chunk);
+        // A lazy mirror keeps all that was read, for the time when its source is out of reach.
+        let is_admitted = location.tier().is_none()
+            || self.doorkeepers.lock().entry(pool).or_default().admits(id, located.len, budget);
+        if is_admitted {
+            self.cache.insert(id, pool, budget, &chunk).await;
+        }
         Ok(())
     }
 
@@ -205,13 +220,16 @@ impl Reader {
         key: ChunkKey,
         located: &Located,
         reach: Reach,
+        progress: &watch::Sender<Flight>,
     ) -> Result<(Blocks, SemaphorePermit<'_>), Refusal> {
         let first = self.storage.map.pg(key.pg).and_then(|pg| first_member(&pg, key));
         if let Some(first) = first.filter(|first| reach == Reach::Any && *first != self.storage.identity.replica()) {
+            progress.send_modify(|flight| flight.is_relayed = true);
             let turn = self.relays.acquire().await.map_err(|_| BUSY)?;
             if let Some(chunk) = self.relay(key, located.len, first).await {
                 return Ok((chunk, turn));
             }
+            progress.send_modify(|flight| flight.is_relayed = false);
         }
 
         let turn = self.fetches.acquire().await.map_err(|_| BUSY)?;
@@ -221,16 +239,15 @@ impl Reader {
 
     /// Reads a chunk through another member, for as long as that one is fetching it.
     async fn relay(&self, key: ChunkKey, len: u32, member: ReplicaId) -> Option<Blocks> {
-        for _ in 0..MAX_RELAYS {
+        loop {
             match read_from_member(&self.storage.peers, key, len, member, Reach::Direct).await {
                 Ok(chunk) => return Some(Blocks { offset: 0, data: chunk.data, sums: chunk.sums, chunk_len: len }),
                 Err(Refusal::Busy { retry_after_ms }) => {
                     tokio::time::sleep(Duration::from_millis(retry_after_ms.into())).await;
                 }
-                Err(_) => break,
+                Err(_) => return None,
             }
         }
-        None
     }
 }
 

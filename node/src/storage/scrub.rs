@@ -34,7 +34,11 @@ const REQUESTS: usize = 8;
 const MAX_LOST: usize = 10_000;
 
 pub(super) fn in_words(fault: Fault) -> &'static str {
-    if fault == Fault::Missing { "missing" } else { "damaged" }
+    match fault {
+        Fault::Missing => "missing",
+        Fault::Archived => "archived",
+        _ => "damaged",
+    }
 }
 
 impl Keepers {
@@ -85,10 +89,16 @@ impl Keeper {
     pub(super) async fn scrub_tiers(&self) -> bool {
         let mut is_done = true;
         for tier in self.storage.spaces.with(self.space, |state| state.tiers.clone()).unwrap_or_default() {
-            if let Err(refusal) = self.scrub(tier).await {
+            let result = self.scrub(tier).await;
+            if let Err(refusal) = &result {
                 tracing::info!(space = %self.space, %refusal, "cannot scrub a tier; will retry");
                 is_done = false;
             }
+
+            // An outage is reported by itself, and ends sooner than the next scrub.
+            let failure = result.err().filter(|why| why.is_offline() && self.storage.tier_trouble(tier).is_none());
+            let name = self.storage.tier_name(tier);
+            self.update(|state| state.note_scrub(name, failure));
         }
         is_done
     }
@@ -181,7 +191,10 @@ impl Storage {
     async fn check(&self, group: &Group, space: SpaceId, page: &[Listed], is_deep: bool) -> Result<Checked, Refusal> {
         let objects = page.iter().filter(|listed| listed.locator.location.tier().is_some());
         let objects: Vec<_> = objects.filter_map(|listed| Some((listed, listed.referenced()?))).collect();
-        let checks: Vec<_> = objects.iter().map(|(listed, _)| self.check_object(space, listed, is_deep)).collect();
+        let lost = self.spaces.with(space, |state| state.lost.clone()).unwrap_or_default();
+        let must_read = |listed: &Listed| is_deep || lost.contains_key(&listed.chunk);
+        let checks: Vec<_> =
+            objects.iter().map(|(listed, _)| self.check_object(space, listed, must_read(listed))).collect();
         let faults: Vec<Option<Fault>> = futures::stream::iter(checks).buffered(REQUESTS).try_collect().await?;
 
         let mut checked = Checked::default();
@@ -192,7 +205,7 @@ impl Storage {
 
             let fault = fault.filter(|_| is_referenced(group, space, chunk));
             let tier = locator.location.tier().map(|tier| self.tier_name(tier)).unwrap_or_default();
-            self.spaces.with(space, |state| note(&mut state.lost, chunk, fault.map(|_| tier), is_deep));
+            self.spaces.with(space, |state| note(&mut state.lost, chunk, fault.map(|_| tier), must_read(listed)));
             if let Some(fault) = fault {
                 let object = self.describe_object(space, chunk, &locator.location);
                 tracing::error!("{object} is {}", in_words(fault));

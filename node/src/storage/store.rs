@@ -20,7 +20,7 @@ pub trait TierStore: Send + Sync + 'static {
     async fn put(&self, name: &str, data: Bytes) -> Result<(), StoreError>;
     /// The data of an object.
     async fn get(&self, name: &str) -> Result<Bytes, StoreError>;
-    /// Fails with `Missing` unless the object exists.
+    /// Fails with `Missing` unless the object exists, and with `Archived` unless it can be read.
     async fn find(&self, name: &str) -> Result<(), StoreError>;
     /// Succeeds also if there is no such object.
     async fn delete(&self, name: &str) -> Result<(), StoreError>;
@@ -28,6 +28,16 @@ pub trait TierStore: Send + Sync + 'static {
     fn list(&self, directory: &str) -> BoxStream<'static, Result<String, StoreError>>;
     /// Checks that the store could be opened again after a restart.
     async fn check_key(&self) -> Result<(), StoreError>;
+
+    /// Whether a request that makes no progress is repeated, and at last fails. If not, the node sets a deadline.
+    fn detects_silence(&self) -> bool {
+        false
+    }
+
+    /// Whether requests are waiting because the store has asked for fewer. That is no outage.
+    fn is_throttled(&self) -> bool {
+        false
+    }
 }
 
 /// Why a store's request failed.
@@ -40,6 +50,9 @@ pub enum StoreError {
     /// The object is not as it was written.
     #[error("the object is damaged")]
     Damaged,
+    /// The store has archived the object.
+    #[error("the object is archived")]
+    Archived,
     /// The store or its key cannot be used, for this reason.
     #[error("{0}")]
     Unavailable(String),

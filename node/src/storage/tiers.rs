@@ -8,18 +8,20 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use weft_core::ids::{ChunkId, SpaceId};
+use weft_core::image::Fetched;
 use weft_core::refusal::Refusal;
 use weft_core::storage::locator::{self, Location};
 use weft_core::storage::{Fault, StorageAsk, StorageReply, Tier, TierId};
 use weft_proto::pb;
 use weft_proto::storage::unexpected;
 
+use super::scrub::in_words;
 use super::{CALL_TIMEOUT, Storage, StoreError, TierStore, TierStores};
 
 /// The interval between two checks of a tier, and the least one when a read asks for a check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The time for a request without data, and for one with a chunk.
+/// The time for a request without data, and for one with a chunk unless the store detects silence itself.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
 const MARKER: Bytes = Bytes::from_static(b"weft tier 1");
@@ -60,20 +62,30 @@ impl Connection {
         &self,
         request: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<Result<T, Fault>, Refusal> {
-        self.call_within(TRANSFER_TIMEOUT, request).await
+        let limit = (!self.store.detects_silence()).then_some(TRANSFER_TIMEOUT);
+        self.judge(self.within(limit, request).await)
     }
 
-    async fn call_within<T>(
-        &self,
-        timeout: Duration,
-        request: impl Future<Output = Result<T, StoreError>>,
-    ) -> Result<Result<T, Fault>, Refusal> {
-        match tokio::time::timeout(timeout, request).await {
-            Ok(Ok(value)) => Ok(Ok(value)),
-            Ok(Err(StoreError::Missing)) => Ok(Err(Fault::Missing)),
-            Ok(Err(StoreError::Damaged)) => Ok(Err(Fault::Damaged)),
-            Ok(Err(error)) => Err(unavailable(&self.tier, error)),
-            Err(_) => Err(unavailable(&self.tier, format!("{} does not answer", self.tier.url))),
+    /// `None` if the request takes longer than `limit`, and the store does not throttle.
+    async fn within<T>(&self, limit: Option<Duration>, request: impl Future<Output = T>) -> Option<T> {
+        let Some(limit) = limit else { return Some(request.await) };
+        let mut request = std::pin::pin!(request);
+        loop {
+            match tokio::time::timeout(limit, &mut request).await {
+                Err(_) if self.store.is_throttled() => {}
+                outcome => return outcome.ok(),
+            }
+        }
+    }
+
+    fn judge<T>(&self, outcome: Option<Result<T, StoreError>>) -> Result<Result<T, Fault>, Refusal> {
+        match outcome {
+            Some(Ok(value)) => Ok(Ok(value)),
+            Some(Err(StoreError::Missing)) => Ok(Err(Fault::Missing)),
+            Some(Err(StoreError::Damaged)) => Ok(Err(Fault::Damaged)),
+            Some(Err(StoreError::Archived)) => Ok(Err(Fault::Archived)),
+            Some(Err(error)) => Err(unavailable(&self.tier, error)),
+            None => Err(unavailable(&self.tier, format!("{} does not answer", self.tier.url))),
         }
     }
 
@@ -87,10 +99,16 @@ impl Connection {
     pub(super) async fn check_marker(&self) -> Result<(), Refusal> {
         let Tier { id, url, .. } = &*self.tier;
         let marker = id.marker();
-        let why = match self.call_within(CHECK_TIMEOUT, self.store.get(&marker)).await? {
+        let mut outcome = self.within(Some(CHECK_TIMEOUT), self.store.get(&marker)).await;
+        if outcome.is_none() && self.store.detects_silence() {
+            // One silent connection is no outage.
+            outcome = self.within(Some(CHECK_TIMEOUT), self.store.get(&marker)).await;
+        }
+
+        let why = match self.judge(outcome)? {
             Ok(_) => return Ok(()),
             Err(Fault::Missing) => format!("{url} has no object {marker}: every node must see the same store there"),
-            Err(_) => format!("the object {marker} in {url} is damaged"),
+            Err(fault) => format!("the object {marker} in {url} is {}", in_words(fault)),
         };
         Err(unavailable(&self.tier, why))
     }
@@ -157,6 +175,21 @@ impl Storage {
         Ok(data.and_then(|data| if locator::digest(&data) == digest { Ok(data) } else { Err(Fault::Damaged) }))
     }
 
+    /// As [`Storage::download`], for an image. A tier that is known to be down is not asked.
+    pub(crate) async fn fetch_object(&self, space: SpaceId, chunk: ChunkId, location: &Location) -> Fetched {
+        if let Some(why) = location.tier().and_then(|tier| self.tier_trouble(tier)) {
+            return Fetched::Unavailable(why);
+        }
+
+        let why = |fault| format!("{} is {}", self.describe_object(space, chunk, location), in_words(fault));
+        match self.download(space, chunk, location).await {
+            Ok(Ok(data)) => Fetched::Data(data),
+            Ok(Err(Fault::Archived)) => Fetched::Archived(why(Fault::Archived)),
+            Ok(Err(fault)) => Fetched::Lost(why(fault)),
+            Err(refusal) => Fetched::Unavailable(refusal.to_string()),
+        }
+    }
+
     /// Writes a lost object again under its name, and reads it back. Its locator stays valid, so no record changes.
     pub(crate) async fn put_back(&self, space: SpaceId, chunk: ChunkId, data: Bytes) -> Result<(), Refusal> {
         let group = self.group_of(space).ok_or(Refusal::NoChunk)?;
@@ -176,7 +209,10 @@ impl Storage {
         connection.require(connection.store.put(&name, data)).await?;
 
         let read = self.download(space, chunk, &location).await?;
-        read.map(drop).map_err(|_| unavailable(&connection.tier, "it does not return what was stored"))
+        read.map_err(|_| unavailable(&connection.tier, "it does not return what was stored"))?;
+
+        self.spaces.with(space, |state| state.lost.remove(&chunk));
+        Ok(())
     }
 
     /// An object and its tier, for a message.

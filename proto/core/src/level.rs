@@ -230,6 +230,7 @@ impl ImageStep {
     fn level(&self) -> FeatureLevel {
         match self {
             ImageStep::Mark { .. } | ImageStep::Fence { .. } | ImageStep::SetRole { .. } => FeatureLevel::HANDOVER,
+            ImageStep::NoteRepository(_) => FeatureLevel::REFERENCES,
             ImageStep::Hold { .. }
             | ImageStep::Release { .. }
             | ImageStep::Flush { .. }

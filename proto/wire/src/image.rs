@@ -7,7 +7,8 @@ use bytes::Bytes;
 use futures::future::join_all;
 use tonic::transport::Channel;
 use weft_core::ids::{ChunkId, GroupId, SpaceId};
-use weft_core::image::{Description, ImageAsk, ImageReply, Layout, Page, Part, Record};
+use weft_core::image::{Description, Fetched, ImageAsk, ImageReply, Layout, Page, Part, Record};
+use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_CHUNK;
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
@@ -250,12 +251,72 @@ impl<'a, C: ImageCalls> Export<'a, C> {
         space: SpaceId,
         batch: &[(ChunkId, u32)],
     ) -> Result<Vec<(ChunkId, Bytes)>, C::Error> {
-        let chunks: Vec<ChunkId> = batch.iter().map(|(chunk, _)| *chunk).collect();
-        match self.calls.call(group, ImageAsk::Fetch { space, chunks: chunks.clone() }).await? {
-            ImageReply::Data(data) if data.iter().map(Bytes::len).eq(batch.iter().map(|(_, len)| *len as usize)) => {
-                Ok(chunks.into_iter().zip(data).collect())
+        let data = fetch(self.calls, group, space, batch).await?;
+        Ok(batch.iter().map(|(chunk, _)| *chunk).zip(data).collect())
+    }
+
+    /// As [`fetch_each`].
+    ///
+    /// # Errors
+    /// As that.
+    pub async fn fetch_each(
+        &self,
+        group: GroupId,
+        space: SpaceId,
+        batch: &[(ChunkId, u32)],
+    ) -> Result<Vec<Fetched>, C::Error> {
+        fetch_each(self.calls, self.survey.cluster.level, group, space, batch).await
+    }
+}
+
+async fn fetch<C: ImageCalls>(
+    calls: &C,
+    group: GroupId,
+    space: SpaceId,
+    batch: &[(ChunkId, u32)],
+) -> Result<Vec<Bytes>, C::Error> {
+    let chunks = batch.iter().map(|(chunk, _)| *chunk).collect();
+    match calls.call(group, ImageAsk::Fetch { space, chunks }).await? {
+        ImageReply::Data(data) if data.iter().map(Bytes::len).eq(batch.iter().map(|(_, len)| *len as usize)) => {
+            Ok(data)
+        }
+        _ => Err(unexpected().into()),
+    }
+}
+
+/// Reads one of the [`batches`] from a cluster of this `level`, and waits for the chunks that are on their way from a
+/// tier.
+///
+/// # Errors
+/// The group does not answer, or a chunk was deleted. Below feature level 12, also if one cannot be read.
+pub async fn fetch_each<C: ImageCalls>(
+    calls: &C,
+    level: FeatureLevel,
+    group: GroupId,
+    space: SpaceId,
+    batch: &[(ChunkId, u32)],
+) -> Result<Vec<Fetched>, C::Error> {
+    if level < FeatureLevel::REFERENCES {
+        return Ok(fetch(calls, group, space, batch).await?.into_iter().map(Fetched::Data).collect());
+    }
+
+    let mut results = vec![Fetched::Pending; batch.len()];
+    loop {
+        let pending: Vec<usize> = (0..batch.len()).filter(|at| results[*at] == Fetched::Pending).collect();
+        if pending.is_empty() {
+            return Ok(results);
+        }
+
+        let chunks = pending.iter().map(|at| batch[*at].0).collect();
+        let fetched = match calls.call(group, ImageAsk::FetchEach { space, chunks }).await? {
+            ImageReply::Fetched(fetched) if fetched.len() == pending.len() => fetched,
+            _ => return Err(unexpected().into()),
+        };
+        for (at, result) in pending.into_iter().zip(fetched) {
+            if matches!(&result, Fetched::Data(data) if data.len() != batch[at].1 as usize) {
+                return Err(unexpected().into());
             }
-            _ => Err(unexpected().into()),
+            results[at] = result;
         }
     }
 }
@@ -299,6 +360,12 @@ impl<'a, C: ImageCalls> Delivery<'a, C> {
     pub async fn store(&self, space: SpaceId, chunks: Vec<(ChunkId, Bytes)>) -> Result<(), C::Error> {
         let (group, factor) = self.layout.of(space);
         self.calls.call(group, ImageAsk::Store { round: self.round, space, factor, chunks }).await.map(drop)
+    }
+
+    /// Enters one of the [`batches`] without its data, which is lost. It needs feature level 12.
+    pub async fn store_lost(&self, space: SpaceId, chunks: Vec<(ChunkId, u32)>) -> Result<(), C::Error> {
+        let (group, factor) = self.layout.of(space);
+        self.calls.call(group, ImageAsk::StoreLost { round: self.round, space, factor, chunks }).await.map(drop)
     }
 
     /// For each page, whether the cluster's records differ.

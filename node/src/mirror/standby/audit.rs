@@ -8,21 +8,23 @@
 //! A walk ends with the objects that a former source has in tiers. Stores charge for each lookup, so once all were found,
 //! the walks of the next day leave them out, except after a command.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_core::ids::{ChunkId, PgEpoch, PgId};
+use weft_core::ids::{ChunkId, PgEpoch, PgId, SpaceId};
 use weft_core::image::import::Import;
 use weft_core::image::{Description, Part};
 use weft_core::limits::MAX_CHANGES;
 use weft_core::site::{ClusterMap, MemberState, NodeStatus, Pg, PgMember};
 use weft_core::time::Timestamp;
 
-use super::repair::{Medium, Page, Place, Repairer, unchecked};
+use super::repair::{Medium, Page, Place, Repaired, Repairer, unchecked};
 
 /// Routine walks begin this far apart, plus a multiple of the time that the last one has worked.
 const WALK_INTERVAL: Duration = Duration::from_secs(3600);
+/// The same while the source has lost chunks too, which may be healed there.
+const SHARED_LOSS_INTERVAL: Duration = Duration::from_secs(30);
 const REST_FACTOR: u32 = 100;
 const MAX_REST: Duration = Duration::from_secs(7 * 86_400);
 const OBJECTS_INTERVAL: Duration = Duration::from_secs(86_400);
@@ -48,6 +50,8 @@ pub(super) struct Audit {
     /// What a walk has found, until one leaves nothing lost.
     loss: Option<String>,
     trouble: Option<String>,
+    /// Whether the last walk has met chunks that the source's tier has archived.
+    has_archived: bool,
 }
 
 struct Walk {
@@ -56,12 +60,28 @@ struct Walk {
     places: VecDeque<(Place, Medium)>,
     after: Option<ChunkId>,
     has_left_loss: bool,
+    /// The spaces with chunks that the source has lost too.
+    shared: BTreeSet<SpaceId>,
+    has_archived: bool,
 }
 
 impl Audit {
     /// Why the standby's copy was not whole at the last check.
     pub(super) fn trouble(&self) -> Option<&str> {
         self.trouble.as_deref()
+    }
+
+    /// Why the source must not hand over, although the standby has all that it can get.
+    pub(super) fn obstacle(&self) -> Option<&str> {
+        let why = "the source has data in archived objects, which the standby lacks: restore those that `weft fsck` lists \
+                   there, or delete their files";
+        self.has_archived.then_some(why)
+    }
+
+    /// Starts over, since a round has left chunks without their data.
+    pub(super) fn distrust(&mut self) {
+        self.walk = None;
+        self.proven = None;
     }
 
     /// Checks and repairs, before a round. `is_awaited` if a command waits for that.
@@ -91,7 +111,9 @@ impl Audit {
                 if is_proven && self.due.is_some_and(|due| Instant::now() < due) {
                     return Ok(());
                 }
-                self.begin(placement.clone(), &places(repairer).await?);
+                let is_whole = repairer.system.losses().shared().is_empty();
+                let interval = if is_whole { WALK_INTERVAL } else { SHARED_LOSS_INTERVAL };
+                self.begin(placement.clone(), &places(repairer).await?, interval);
             }
 
             let stepped = Instant::now();
@@ -100,7 +122,7 @@ impl Audit {
         }
     }
 
-    fn begin(&mut self, placement: Placement, all: &[Place]) {
+    fn begin(&mut self, placement: Placement, all: &[Place], interval: Duration) {
         let now = Instant::now();
         let mut places: VecDeque<_> = all.iter().map(|place| (*place, Medium::Replicas)).collect();
         if self.objects_due.is_none_or(|due| due <= now) {
@@ -108,14 +130,23 @@ impl Audit {
             self.objects_due = Some(now + OBJECTS_INTERVAL);
         }
 
-        self.walk = Some(Walk { placement, places, after: None, has_left_loss: false });
-        self.due = Some(now + WALK_INTERVAL);
+        self.walk = Some(Walk {
+            placement,
+            places,
+            after: None,
+            has_left_loss: false,
+            shared: BTreeSet::new(),
+            has_archived: false,
+        });
+        self.due = Some(now + interval);
     }
 
     /// Checks and repairs the next chunks of the walk, or ends it.
     async fn step(&mut self, repairer: &Repairer<'_>) -> Result<(), String> {
         let Some(walk) = &mut self.walk else { return Ok(()) };
         let Some((place, medium)) = walk.places.front().copied() else {
+            self.has_archived = walk.has_archived;
+            repairer.system.losses().set_shared(std::mem::take(&mut walk.shared));
             self.proven = self.walk.take().filter(|walk| !walk.has_left_loss).map(|walk| walk.placement);
             if self.proven.is_some() {
                 self.loss = None;
@@ -132,16 +163,22 @@ impl Audit {
         let next = checked.as_ref().ok().and_then(|page| page.next);
         let repaired = match checked {
             Ok(Page { lost, .. }) if !lost.is_empty() => {
-                self.proven = None;
-                self.loss = Some(repairer.repairing(place.space));
+                if !repairer.system.losses().shared().contains(&place.space) {
+                    self.proven = None;
+                    self.loss = Some(repairer.repairing(place.space));
+                }
                 repairer.repair(place.space, medium, lost).await
             }
-            checked => checked.map(drop),
+            checked => checked.map(|_| Repaired::All),
         };
 
         walk.after = next;
         if next.is_none() {
             walk.places.pop_front();
+        }
+        if let Ok(left @ (Repaired::LostAtSource | Repaired::ArchivedAtSource)) = repaired {
+            walk.shared.insert(place.space);
+            walk.has_archived |= left == Repaired::ArchivedAtSource;
         }
         if let Err(why) = &repaired {
             walk.has_left_loss = true;
@@ -151,7 +188,7 @@ impl Audit {
                 self.objects_due = None;
             }
         }
-        repaired
+        repaired.map(drop)
     }
 }
 
@@ -171,7 +208,7 @@ async fn repair_reported(repairer: &Repairer<'_>) -> Result<(), String> {
         }
 
         let repaired = repairer.repair(place.space, Medium::Replicas, lost).await;
-        result = result.and(repaired);
+        result = result.and(repaired.map(drop));
     }
     result
 }

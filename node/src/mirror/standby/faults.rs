@@ -137,6 +137,7 @@ pub(super) async fn inject(
         (None, _) => return Ok(reply),
         (Some(Fault::LostReply), _) => return Err(injected()),
         (Some(fault), ImageReply::Data(all)) => omit(all, fault).then_some(Entry::Chunk),
+        (Some(fault), ImageReply::Fetched(all)) => omit(all, fault).then_some(Entry::Chunk),
         (Some(fault), ImageReply::Page(page)) => omit(&mut page.records, fault).then_some(Entry::Record),
         (Some(fault), ImageReply::Patch(patch)) => omit(&mut patch.spans, fault).then_some(Entry::Span),
         (Some(fault), ImageReply::Summaries(all)) => omit(all, fault).then_some(Entry::Summary),

@@ -6,13 +6,13 @@ use futures::StreamExt;
 use weft_core::ids::{ChunkId, GroupId, SpaceId};
 use weft_core::image::import::{Import, Phase};
 use weft_core::image::replicas::{self, Counted};
-use weft_core::image::{self, ImageAsk, ImageReply, Record};
+use weft_core::image::{self, Fetched, ImageAsk, ImageReply, Record};
 use weft_core::level::FeatureLevel;
 use weft_core::machine::ReferencedChunk;
 use weft_core::mirror::copies::Copy;
 use weft_core::refusal::Refusal;
 use weft_core::storage::{StorageAsk, StorageReply};
-use weft_proto::image::{ImageCalls, unexpected};
+use weft_proto::image::{ImageCalls, fetch_each, unexpected};
 
 use super::Source;
 use super::transfer::FETCHES;
@@ -23,7 +23,7 @@ use crate::meta::Group;
 use crate::mirror::Mirrors;
 use crate::storage::CALL_TIMEOUT;
 
-/// The source searches for seconds for a chunk that it has lost too. After this many failures, the round goes on.
+/// The source searches for seconds for a chunk on a node that is down. After this many failures, the round goes on.
 const MAX_FAILURES: usize = 12;
 /// The time for a page of objects to be looked up in their store.
 const OBJECTS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,6 +33,16 @@ const OBJECTS_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) enum Medium {
     Replicas,
     Objects,
+}
+
+/// The result of a repair that has not failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Repaired {
+    All,
+    /// The source has lost the others too, so the standby has all that it can get.
+    LostAtSource,
+    /// Likewise, but the source can get some back from its tier's archive. So it must not hand over.
+    ArchivedAtSource,
 }
 
 /// The result of checking some of a space's chunks.
@@ -74,7 +84,7 @@ impl<'a> Repairer<'a> {
     }
 
     /// Makes sure that the chunks are here to which `records` give new references, unless they are yet to be fetched.
-    pub(super) async fn repair_reused(&self, place: Place, records: &[Record]) -> Result<(), String> {
+    pub(super) async fn repair_reused(&self, place: Place, records: &[Record]) -> Result<Repaired, String> {
         let chunks = image::chunks_in(records).into_iter().map(|(chunk, _)| chunk).collect();
         let reused = replicas::gaining_references(self.find(place, chunks).await?, records);
 
@@ -129,19 +139,14 @@ impl<'a> Repairer<'a> {
         space: SpaceId,
         medium: Medium,
         lost: Vec<ReferencedChunk>,
-    ) -> Result<(), String> {
+    ) -> Result<Repaired, String> {
         if lost.is_empty() {
-            return Ok(());
+            return Ok(Repaired::All);
         }
         let Some(source) = self.source else { return Err(format!("{}, and needs its source", self.loss_in(space))) };
 
-        self.fetch_all(source, space, medium, lost).await.map_err(|refusal| {
-            format!(
-                "{}, and cannot fetch it again ({refusal}). If the source has lost it too, delete or replace the files \
-                 that `weft fsck` lists there",
-                self.loss_in(space)
-            )
-        })
+        let fetched = self.fetch_all(source, space, medium, lost).await;
+        fetched.map_err(|refusal| format!("{}, and cannot fetch it again: {refusal}", self.loss_in(space)))
     }
 
     /// The status while a loss is being repaired.
@@ -162,65 +167,85 @@ impl<'a> Repairer<'a> {
         space: SpaceId,
         medium: Medium,
         mut lost: Vec<ReferencedChunk>,
-    ) -> Result<(), Refusal> {
-        // An earlier trouble says more.
+    ) -> Result<Repaired, Refusal> {
+        // An earlier trouble says more, and a loss that the source shares is no trouble.
+        let is_shared = self.system.losses().shared().contains(&space);
         let note = |mut known: Import| {
-            if known.phase == Phase::Receiving && known.trouble.is_none() {
+            if known.phase == Phase::Receiving && known.trouble.is_none() && !is_shared {
                 known.trouble = Some(self.repairing(space));
                 known.is_stalled = false;
             }
             Ok(known)
         };
         change(self.system, note).await?;
-        let group = group_at_source(source, space).await?;
+        let origin = Origin::find(source, space).await?;
 
         // Otherwise the same failures could keep the others waiting in every round.
         let first = self.mirrors.rng.roll() % lost.len() as u64;
         lost.rotate_left(first as usize);
 
-        let fetches: Vec<_> = lost.into_iter().map(|known| self.fetch(source, group, space, medium, known)).collect();
+        let fetches: Vec<_> = lost.into_iter().map(|known| self.fetch(origin, space, medium, known)).collect();
         let mut fetches = futures::stream::iter(fetches).buffer_unordered(FETCHES);
         let mut failures: Vec<Refusal> = Vec::new();
+        let mut repaired = Repaired::All;
         while failures.len() < MAX_FAILURES
             && let Some(fetched) = fetches.next().await
         {
-            failures.extend(fetched.err());
+            match fetched {
+                Ok(one) => repaired = repaired.max(one),
+                Err(refusal) => failures.push(refusal),
+            }
         }
-        failures.pop().map_or(Ok(()), Err)
+        failures.pop().map_or(Ok(repaired), Err)
     }
 
-    /// One chunk in each request, since a batch fails as a whole.
+    /// One chunk in each request, since one that the source has deleted fails its batch.
     async fn fetch(
         &self,
-        source: &Source,
-        group: GroupId,
+        origin: Origin<'_>,
         space: SpaceId,
         medium: Medium,
         lost: ReferencedChunk,
-    ) -> Result<(), Refusal> {
+    ) -> Result<Repaired, Refusal> {
+        let Origin { source, level, group } = origin;
         let ReferencedChunk { chunk, pg, len } = lost;
-        let ImageReply::Data(mut data) = source.call(group, ImageAsk::Fetch { space, chunks: vec![chunk] }).await?
-        else {
-            return Err(unexpected());
+        let data = match fetch_each(source, level, group, space, &[(chunk, len)]).await?.pop() {
+            Some(Fetched::Data(data)) => data,
+            Some(Fetched::Lost(_)) => return Ok(Repaired::LostAtSource),
+            Some(Fetched::Archived(_)) => return Ok(Repaired::ArchivedAtSource),
+            Some(Fetched::Unavailable(why)) => {
+                return Err(Refusal::Unknown { why: format!("at the source, {why}") });
+            }
+            _ => return Err(unexpected()),
         };
-        let data = data.pop().ok_or_else(unexpected)?;
-        if medium == Medium::Objects {
-            return Box::pin(self.mirrors.copier.storage.put_back(space, chunk, data)).await;
-        }
 
-        Box::pin(self.mirrors.copier.put_back(space, Copy { chunk, pg, len }, data)).await?;
-        self.census.note_repaired(ChunkKey { pg, space, chunk });
-        Ok(())
+        if medium == Medium::Objects {
+            Box::pin(self.mirrors.copier.storage.put_back(space, chunk, data)).await?;
+        } else {
+            Box::pin(self.mirrors.copier.put_back(space, Copy { chunk, pg, len }, data)).await?;
+            self.census.note_repaired(ChunkKey { pg, space, chunk });
+        }
+        Ok(Repaired::All)
     }
 }
 
-async fn group_at_source(source: &Source, space: SpaceId) -> Result<GroupId, Refusal> {
-    let ImageReply::Found { cluster: Some(cluster), .. } = source.call(GroupId::SYSTEM, ImageAsk::Probe).await? else {
-        return Err(unexpected());
-    };
+/// Where the source has a space.
+#[derive(Clone, Copy)]
+struct Origin<'a> {
+    source: &'a Source,
+    level: FeatureLevel,
+    group: GroupId,
+}
 
-    let volume = cluster.volumes.iter().find(|volume| volume.space == space);
-    volume.map(|volume| volume.group).ok_or_else(|| Refusal::NoVolume { what: format!("of space {space}") })
+impl Origin<'_> {
+    async fn find(source: &Source, space: SpaceId) -> Result<Origin<'_>, Refusal> {
+        let probed = source.call(GroupId::SYSTEM, ImageAsk::Probe).await?;
+        let ImageReply::Found { cluster: Some(cluster), .. } = probed else { return Err(unexpected()) };
+
+        let volume = cluster.volumes.iter().find(|volume| volume.space == space);
+        let volume = volume.ok_or_else(|| Refusal::NoVolume { what: format!("of space {space}") })?;
+        Ok(Origin { source, level: cluster.level, group: volume.group })
+    }
 }
 
 /// The status if it is not known whether chunks are lost.

@@ -5,15 +5,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use tokio::time::Instant;
-use weft_core::ids::GroupId;
+use weft_core::ids::{ChunkId, GroupId};
 use weft_core::image::patch::{MarkedView, Patch};
-use weft_core::image::{self, Digest, END, ImageAsk, ImageReply, Part, Record, START};
+use weft_core::image::{self, Digest, END, Fetched, ImageAsk, ImageReply, Part, Record, START};
 use weft_core::refusal::Refusal;
 use weft_proto::image::{Delivery, Export, batches, unexpected};
 
 use super::Source;
 use super::baseline::Need;
-use super::repair::{Place, Repairer};
+use super::repair::{Place, Repaired, Repairer};
 use crate::image::Images;
 
 /// Requests for chunks in flight.
@@ -111,16 +111,40 @@ impl Transfer<'_> {
     async fn copy_chunks(&self, records: &[Record]) -> Result<(), Refusal> {
         if let Some(repairer) = self.repairer {
             let repaired = Box::pin(repairer.repair_reused(self.place, records)).await;
-            repaired.map_err(|why| Refusal::Unknown { why })?;
+            if repaired.map_err(|why| Refusal::Unknown { why })? != Repaired::All {
+                self.source.note_lost(self.part.space());
+            }
         }
 
         let space = self.part.space();
         let missing = self.delivery.missing(space, image::chunks_in(records)).await?;
         let copy = |batch: Vec<_>| async move {
-            let chunks = self.export.fetch(self.group, space, &batch).await?;
-            self.delivery.store(space, chunks).await
+            let fetched = self.export.fetch_each(self.group, space, &batch).await?;
+            self.store(batch, fetched).await
         };
         futures::stream::iter(batches(&missing)).map(copy).buffer_unordered(FETCHES).try_collect().await
+    }
+
+    /// A chunk that is only out of reach fails the round. Otherwise a source that loses its nodes one by one would
+    /// replace the standby's last good files with unreadable ones.
+    async fn store(&self, batch: Vec<(ChunkId, u32)>, fetched: Vec<Fetched>) -> Result<(), Refusal> {
+        let space = self.part.space();
+        let mut read = Vec::new();
+        let mut lost = Vec::new();
+        for ((chunk, len), fetched) in batch.into_iter().zip(fetched) {
+            match fetched {
+                Fetched::Data(data) => read.push((chunk, data)),
+                Fetched::Lost(_) | Fetched::Archived(_) => lost.push((chunk, len)),
+                Fetched::Unavailable(why) => return Err(Refusal::Unknown { why: format!("at the source, {why}") }),
+                _ => return Err(unexpected()),
+            }
+        }
+
+        if !lost.is_empty() {
+            self.source.note_lost(space);
+            self.delivery.store_lost(space, lost).await?;
+        }
+        if read.is_empty() { Ok(()) } else { self.delivery.store(space, read).await }
     }
 }
 

@@ -46,12 +46,13 @@ use crate::governance::{
     SmallDirectory, Tenant, TenantUpdate, VolumeAsk,
 };
 use crate::ids::*;
+use crate::image::backups::RepositoryReport;
 use crate::image::handover::{Claim, Handover, Lineage, Marks, Role, Stance, Takeover};
 use crate::image::import::{Import, Phase, Supplier};
 use crate::image::intake::{ImageStep, Intake, Stage};
 use crate::image::patch::{MarkedView, Patch};
 use crate::image::withdrawals::Withdrawal;
-use crate::image::{Description, ImageAsk, ImageReply, Layout, Page as ImagePage, Part as ImagePart};
+use crate::image::{Description, Fetched, ImageAsk, ImageReply, Layout, Page as ImagePage, Part as ImagePart};
 use crate::keys;
 use crate::machine::ReferencedChunk;
 use crate::mirror::delta::{Delta, DeltaCursor, Page, PartialRecord};
@@ -167,7 +168,7 @@ fn formats() -> Vec<Format> {
         Bindings Bound Caller CatalogEntry Change Check Checked ChunkId ChunkKey ChunkRef ClusterMap Command Commit
         CommonSnapshot Counters Cred Deleted Delta DeltaBatch DeltaCursor Description DestinationState Digest Directory
         Dirent Done Entry Erasure Event Expect Expr Extension Extent ExtentBody Fault FileMetadata FlattenProgress
-        Comment FailedAttempt WriteRights
+        Comment FailedAttempt WriteRights Fetched RepositoryReport
         GovernAnswer GovernAsk Grant Group Guard Head HeldLeases Hello Holder ImageAsk ImagePage ImagePart ImageReply
         ImageStep Import Inode Inspection Intake Invitation KeptPath KeyCommand KeyTerms Kind Labels Layout LazyMirror
         MarkedView Patch Withdrawal LossMarks MirrorPromotion SmallDirectory Who
@@ -233,7 +234,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_busiest_user(true, 7, 8) site_former_slot(volume, 7) holds() intake() staged(7, &inode)
         site_audit_archive() site_archived_event(true, 7, 8)
         site_ring_dates(true) site_next_access(7) site_user_start(user) site_swap(volume, 7) future_times()
-        received(space, chunk) site_import() site_last_backup() site_retention() site_deleted(volume)
+        received(space, chunk) site_import() site_last_backup() site_repositories() site_retention() site_deleted(volume)
         site_deferred_event(7) site_standby(SiteId(7)) carried(volume) locator(space, chunk) site_tier(TierId(7))
         site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))
         site_directory_name() site_invitation(7) site_taken_policy("name") site_kept(SiteId(7), "name")

@@ -1,12 +1,13 @@
 //! Encoding of the records and messages of backups and standbys.
 
 use super::wire::{code_enum, code_struct};
+use crate::image::backups::RepositoryReport;
 use crate::image::handover::{Claim, Handover, Lineage, Marks, Role, Stance, Takeover};
 use crate::image::import::{Import, Phase, Supplier};
 use crate::image::intake::{ImageStep, Intake, Stage};
 use crate::image::patch::{MarkedView, Patch};
 use crate::image::withdrawals::Withdrawal;
-use crate::image::{Description, ImageAsk, ImageReply, Layout, Page, Part};
+use crate::image::{Description, Fetched, ImageAsk, ImageReply, Layout, Page, Part};
 use crate::machine::ReferencedChunk;
 
 code_enum!(Part { 1 => Cluster, 2 => Space { space, volumes } });
@@ -15,6 +16,8 @@ code_struct!(Page { records, end });
 code_struct!(Patch { spans, end, digest });
 code_struct!(MarkedView { id, count });
 code_enum!(Withdrawal { 1 => Tree(tree), 2 => Erasure(erasure), 3 => User { id, name } });
+code_struct!(RepositoryReport { id, location, verified, is_incomplete, damaged, known_since });
+code_enum!(Fetched { 1 => Data(data), 2 => Pending, 3 => Lost(why), 4 => Archived(why), 5 => Unavailable(why) });
 code_struct!(Layout { spaces });
 code_struct!(ReferencedChunk { chunk, pg, len });
 
@@ -53,6 +56,7 @@ code_enum!(ImageStep {
     14 => Mark { id, seen },
     15 => Fence { round, site },
     16 => SetRole { expected, new },
+    17 => NoteRepository(report),
 });
 
 code_enum!(ImageAsk {
@@ -92,6 +96,10 @@ code_enum!(ImageAsk {
     56 => StagePatch { round, part, spans },
     57 => Continuity,
     58 => RestoreWithOwners { backup, image, owners },
+    59 => FetchEach { space, chunks },
+    60 => StoreLost { round, space, factor, chunks },
+    61 => PutBack { space, chunk, data },
+    62 => NoteRepository(report),
     210 => Withdrawals { space, from },
     211 => Withdraw { space, list },
 });
@@ -111,5 +119,6 @@ code_enum!(ImageReply {
     13 => Counted(chunks),
     14 => Patch(patch),
     15 => Continuity(number),
+    16 => Fetched(chunks),
     210 => Withdrawals { list, next },
 });

@@ -57,7 +57,7 @@ code_struct!(LazyStatus { mirror, kept_serial, kept, left_bytes, exchanged_seria
 code_struct!(SubscriptionStatus { site, serial, heard, trouble });
 code_struct!(StorageUsage { rule, tier, local_bytes, external_bytes, left_bytes, trouble });
 code_struct!(FailedAttempt { cause, age_ms });
-code_enum!(Fault { 1 => Missing, 2 => Damaged });
+code_enum!(Fault { 1 => Missing, 2 => Damaged, 3 => Archived });
 code_struct!(Checked { chunks, bytes, faults, next });
 code_enum!(StorageAsk {
     1 => Directory,

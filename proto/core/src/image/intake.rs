@@ -8,6 +8,7 @@
 
 use bytes::Bytes;
 
+use super::backups::{self, RepositoryReport};
 use super::handover::{self, Role};
 use super::import::{self, Import, not_empty, superseded};
 use super::{Difference, END, PageSize, Record, START, adopt, first_records, hold};
@@ -16,6 +17,7 @@ use crate::governance::audit::{Event, MAX_BATCH};
 use crate::governance::{self, Change};
 use crate::ids::{ChunkId, ClientId, GroupId, PrincipalId, SiteId, SpaceId, VolumeId};
 use crate::keys::{Class, KeyRange};
+use crate::level::FeatureLevel;
 use crate::limits::{MAX_CHANGES, STEP_RECORDS};
 use crate::machine::{self, ReferencedChunk};
 use crate::namespace::fail::Fail;
@@ -78,6 +80,8 @@ pub enum ImageStep {
     Fence { round: u64, site: SiteId },
     /// Replaces the cluster's role, or fails with `Changed`. System group only.
     SetRole { expected: Box<Role>, new: Box<Role> },
+    /// Notes the state of a repository. System group only.
+    NoteRepository(RepositoryReport),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -404,6 +408,7 @@ pub(crate) fn apply(out: &mut Overlay<'_>, group: GroupId, now: Timestamp, step:
             let latest = import::last_backup(run.out)?.unwrap_or_default().max(now.min(*began));
             run.out.put(keys::site_last_backup(), codec::encode(&latest));
         }
+        ImageStep::NoteRepository(report) => backups::note(run.out, now, report)?,
         ImageStep::AllowStandby { site, on } => {
             run.out.absorb([(keys::site_standby(*site), on.then(|| codec::encode(site)))].into());
         }
@@ -637,6 +642,10 @@ impl Run<'_, '_> {
             crate::storage::cold::note_future_times(self.out, self.now)?;
         }
         if self.is_system() && std::mem::take(&mut self.intake.has_image) {
+            let is_restore = import::state(self.out)?.is_some_and(|import| !import.is_standby());
+            if is_restore && machine::has_level(self.out, FeatureLevel::REFERENCES)? {
+                site::trash::renew(self.out, self.now)?;
+            }
             if handover::succeed(self.out)? {
                 // The source may have gone on after the image was taken.
                 site::apply(self.out, self.now, &SiteCommand::SkipNumbers { random })?;

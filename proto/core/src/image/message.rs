@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::backups::RepositoryReport;
 use super::handover::{Claim, Takeover};
 use super::import::Import;
 use super::patch::{MarkedView, Patch};
@@ -97,6 +98,31 @@ pub enum ImageAsk {
     Withdrawals { space: SpaceId, from: Bytes },
     /// For any group, from feature level 12: applies those that are new. Nodes and standbys only. `Done`.
     Withdraw { space: SpaceId, list: Vec<Withdrawal> },
+    /// For any group, from feature level 12: `Fetch`, with a result for each chunk. `Fetched`.
+    FetchEach { space: SpaceId, chunks: Vec<ChunkId> },
+    /// For any group, from feature level 12: `Store` for chunks whose data is lost, with their lengths. They get a
+    /// placement group, so that reading them fails and `PutBack` can mend them. `Done`.
+    StoreLost { round: u64, space: SpaceId, factor: u8, chunks: Vec<(ChunkId, u32)> },
+    /// For any group, from feature level 12: stores a referenced chunk again, unless it can be read. `Done`.
+    PutBack { space: SpaceId, chunk: ChunkId, data: Bytes },
+    /// From feature level 12: notes the state of a repository. `Done`.
+    NoteRepository(RepositoryReport),
+}
+
+/// The result of reading one chunk of an image. The texts are for users.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Fetched {
+    /// Its data.
+    Data(Bytes),
+    /// It is on its way from a tier.
+    Pending,
+    /// Every place that should have it has answered, and none has an intact copy.
+    Lost(String),
+    /// Its store has archived it.
+    Archived(String),
+    /// A place that may have it does not answer.
+    Unavailable(String),
 }
 
 /// The reply to an [`ImageAsk`].
@@ -136,14 +162,17 @@ pub enum ImageReply {
     Continuity(u64),
     /// A page, and the key at which the next starts.
     Withdrawals { list: Vec<Withdrawal>, next: Bytes },
+    /// For each chunk, its data or why that cannot be read.
+    Fetched(Vec<Fetched>),
 }
 
 impl ImageAsk {
     /// Whether it only reads an image, as a standby may.
     pub fn is_export(&self) -> bool {
-        use ImageAsk::{Changes, Close, Fetch, Open, OpenMarked, Probe, Read, Renew, Summarise};
+        use ImageAsk::{Changes, Close, Fetch, FetchEach, Open, OpenMarked, Probe, Read, Renew, Summarise};
         let is_opening = matches!(self, Probe | Open { .. } | OpenMarked { .. });
-        let is_reading = matches!(self, Read { .. } | Summarise { .. } | Changes { .. } | Fetch { .. });
+        let is_reading =
+            matches!(self, Read { .. } | Summarise { .. } | Changes { .. } | Fetch { .. } | FetchEach { .. });
         is_opening || is_reading || matches!(self, Renew { .. } | Close { .. })
     }
 

@@ -9,6 +9,7 @@
 
 mod adopt;
 pub mod amend;
+pub mod backups;
 pub mod browse;
 pub mod handover;
 pub mod hold;
@@ -29,7 +30,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
 pub use self::layout::Layout;
-pub use self::message::{ImageAsk, ImageReply};
+pub use self::message::{Fetched, ImageAsk, ImageReply};
 use crate::ids::{ChunkId, GroupId, SiteId, SpaceId, VolumeId};
 use crate::keys::KeyRange;
 use crate::level::FeatureLevel;

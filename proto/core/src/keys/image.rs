@@ -79,6 +79,8 @@ fn site_class(table: u8) -> Option<Class> {
         212 | 213 | 215 | 217 => Some(Class::Local),
         // Nodes, groups, placement, client ids, the import and the handover.
         2 | 3 | 5..=9 | 12 | 17 => Some(Class::Local),
+        // The state of the repositories that hold its backups.
+        20 => Some(Class::Local),
         // Unfinished promotions, which hold versions of this cluster's map.
         130 => Some(Class::Local),
         // Join tokens, deferred audit events, and other sites.
@@ -194,6 +196,11 @@ pub(crate) fn site_import() -> Bytes {
 /// When the cluster's last backup began.
 pub(crate) fn site_last_backup() -> Bytes {
     Key::of(SITE).u8(13).done()
+}
+
+/// The state of the repositories that hold its backups.
+pub(crate) fn site_repositories() -> Bytes {
+    Key::of(SITE).u8(20).done()
 }
 
 /// How long deleted volumes are kept.

@@ -79,6 +79,16 @@ pub(super) fn rewind(out: &mut Overlay<'_>, now: Timestamp) -> Result<(), ViewEr
     Ok(())
 }
 
+/// Starts the retention of a restored backup's deleted volumes again, since it may have ended long ago.
+pub(crate) fn renew(out: &mut Overlay<'_>, now: Timestamp) -> Result<(), ViewError> {
+    let seconds = retention_s(out)?.max(DEFAULT_RETENTION_S);
+    for old in deleted(out)?.into_iter().rev().take(STEP_RECORDS) {
+        let until = now.secs + i64::from(seconds);
+        out.put(keys::site_deleted(old.volume), codec::encode(&Deleted { until, ..old }));
+    }
+    Ok(())
+}
+
 pub(super) fn apply(
     out: &mut Overlay<'_>,
     head: &mut SiteHead,

@@ -165,6 +165,8 @@ pub enum Fault {
     Missing,
     /// It is not as it was written.
     Damaged,
+    /// The store has archived it, and refuses to read it.
+    Archived,
 }
 
 /// The result of checking a page of objects.
