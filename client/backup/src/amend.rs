@@ -6,11 +6,10 @@
 //! only reported.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::runtime::Handle;
 use weft_core::governance::erasures::Erasure;
 use weft_core::ids::{SiteId, SpaceId};
 use weft_core::image::Part;
@@ -28,7 +27,7 @@ use crate::get::image::Image;
 use crate::history::Made;
 use crate::index::Index;
 use crate::repository::{Backup, Repository};
-use crate::transfer::Transfer;
+use crate::transfer::{Transfer, wait};
 
 /// What later backups have changed in a backup that was read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -70,6 +69,8 @@ pub(crate) struct Amender {
     /// The same for evidence.
     evidence: Option<(String, BTreeMap<Bytes, Bytes>)>,
     covered: BTreeSet<SpaceId>,
+    /// The spaces whose own damage keeps an erasure from being applied, each with the object. They are not read.
+    closed: BTreeMap<SpaceId, String>,
 }
 
 struct Later {
@@ -144,19 +145,40 @@ impl Amender {
             opened: None,
             evidence: None,
             covered: BTreeSet::new(),
+            closed: BTreeMap::new(),
         })
     }
 
-    /// Amends all spaces, and returns the changes of their records.
-    pub(crate) fn cover_all(mut self) -> Result<(BTreeMap<SpaceId, Changes>, Amended)> {
-        for (_, part) in self.backup.cluster.parts() {
+    /// Amends all spaces that are not `left_out`, and returns the changes of their records.
+    pub(crate) fn cover_all(mut self, left_out: &BTreeSet<SpaceId>) -> Result<(BTreeMap<SpaceId, Changes>, Amended)> {
+        for (_, part) in self.backup.cluster.parts().iter().filter(|(_, part)| !left_out.contains(&part.space())) {
             self.cover(part.space())?;
         }
+
+        self.image.amendments.retain(|space, _| !left_out.contains(space));
         Ok((self.image.amendments, self.amended))
     }
 
-    /// Amends a space by the newest readable backup of each branch.
+    /// Amends the cluster state and a space. Call it before the space is read.
     pub(crate) fn cover(&mut self, space: SpaceId) -> Result<()> {
+        self.cover_one(Part::Cluster.space())?;
+        self.cover_one(space)?;
+        self.closed.get(&space).map_or(Ok(()), |object| Err(Error::Damaged(object.clone())))
+    }
+
+    /// Takes damage in the amended backup for the loss of the space that has it.
+    fn close_if_damaged(&mut self, result: Result<()>) -> Result<()> {
+        let (Err(Error::Missing(object) | Error::Damaged(object) | Error::Archived(object)), Some(space)) =
+            (&result, self.image.failed_space())
+        else {
+            return result;
+        };
+        self.closed.insert(space, object.clone());
+        Ok(())
+    }
+
+    /// Uses the newest readable backup of each branch.
+    fn cover_one(&mut self, space: SpaceId) -> Result<()> {
         if !self.covered.insert(space) {
             return Ok(());
         }
@@ -192,7 +214,7 @@ impl Amender {
 
         let records = match self.evidence.take() {
             Some((id, records)) if id == later.id => records,
-            _ => Handle::current().block_on(self.repository.evidence_records(&later.id))?,
+            _ => wait(self.repository.evidence_records(&later.id))?,
         };
         let result = ask(&records).map_err(|error| Error::Damaged(format!("backup {} ({error})", later.id)));
         self.evidence = Some((later.id.clone(), records));
@@ -203,7 +225,7 @@ impl Amender {
         let image = match self.opened.take() {
             Some((id, image)) if id == later.id => image,
             _ => {
-                let manifest = Handle::current().block_on(self.repository.manifest(&later.id))?;
+                let manifest = wait(self.repository.manifest(&later.id))?;
                 Image::new(self.repository.clone(), &later.id, manifest)?
             }
         };
@@ -231,10 +253,11 @@ impl Amender {
     fn apply_space(&mut self, later: &Later, space: SpaceId) -> Result<()> {
         let list = self.read(later, space, |view| restrictions::all(view, space))?;
         let foreign = self.read(later, space, |view| restrictions::foreign_policies(view, space))?;
-        self.image.amend(space, |out| {
+        let amended = self.image.amend(space, |out| {
             restrictions::note_foreign(out, space, &foreign)?;
             amend::restrict(out, space, &list)
-        })
+        });
+        self.close_if_damaged(amended)
     }
 
     fn apply_cluster(&mut self, later: &Later) -> Result<()> {
@@ -252,11 +275,36 @@ impl Amender {
         result
     }
 
-    /// An erasure has no restriction if its space was purged, or if it was made below feature level 12. Its path may have
-    /// belonged to another release, so the digest decides if there is one.
+    /// An erasure has no restriction if its space was purged, or if it was made below feature level 12. Such a volume
+    /// may have been deleted or attached elsewhere in this backup, so each end of the path is tried in it too.
     fn erase_by_path(&mut self, erasure: &Erasure, known: &BTreeSet<SpaceId>) -> Result<()> {
         let path = Path::new(&erasure.path).join(erasure.version.to_string());
-        let dir = match self.image.resolve(&path) {
+        let parts: Vec<_> = path.iter().skip(1).collect();
+
+        let mut paths = vec![path.clone()];
+        for volume in self.image.volumes().iter().filter(|volume| !known.contains(&volume.space)) {
+            let is_in_path = parts.iter().any(|part| *part == volume.name.as_str());
+            if is_in_path && volume.deleting || !erasure.digest.is_empty() {
+                let root = PathBuf::from(format!("/{}@{}", volume.name, volume.id));
+                paths.extend((1..parts.len()).map(|from| root.join(PathBuf::from_iter(&parts[from..]))));
+            }
+        }
+
+        for path in paths {
+            let erased = self.erase_at(&path, erasure, known);
+            // The restrictions of the later backup cover a space that it has.
+            if !erased.as_ref().is_err_and(Error::is_damage)
+                || !self.image.failed_space().is_some_and(|space| known.contains(&space))
+            {
+                self.close_if_damaged(erased)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The path may have belonged to another release, so the digest decides if there is one.
+    fn erase_at(&mut self, path: &Path, erasure: &Erasure, known: &BTreeSet<SpaceId>) -> Result<()> {
+        let dir = match self.image.resolve(path) {
             // It is absent, or erased already.
             Err(Error::Invalid(_)) => return Ok(()),
             dir => dir?,
@@ -264,7 +312,7 @@ impl Amender {
 
         let is_same = match erasure.digest.is_empty() {
             true => !known.contains(&dir.space),
-            false => damage(self.has_digest(&path, &erasure.digest))?.unwrap_or(true),
+            false => damage(self.has_digest(path, &erasure.digest))?.unwrap_or(true),
         };
         if is_same {
             self.image
@@ -283,9 +331,8 @@ impl Amender {
         let start = match self.image.extents(&manifest, 0)?.into_iter().next().map(|extent| extent.body) {
             Some(ExtentBody::Inline(data)) => data.to_vec(),
             Some(ExtentBody::Chunk { chunk, at, .. }) => {
-                let read =
-                    Handle::current().block_on(self.index.read(&self.repository, &[chunk], &Transfer::default()))?;
-                read.first().and_then(|(_, data)| data.get(at as usize..)).unwrap_or_default().to_vec()
+                let data = wait(self.index.read_one(&self.repository, chunk, &Transfer::default()))?;
+                data.get(at as usize..).unwrap_or_default().to_vec()
             }
             Some(ExtentBody::Zero) | None => return Ok(false),
         };

@@ -1,43 +1,43 @@
 //! Makes a backup. The records go first, so that the nodes can drop their views before the chunks are copied.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, TryStreamExt};
 use weft_client::Client;
 use weft_core::ids::{ChunkId, GroupId, Ino, SpaceId};
-use weft_core::image::amend::amending_keys;
 use weft_core::image::handover::Lineage;
 use weft_core::image::{self, END, ImageAsk, Part, Record, START};
 use weft_core::site::ROOT_VOLUME;
 use weft_core::time::Timestamp;
-use weft_proto::image::{Export, ImageCalls, batches};
+use weft_proto::image::{Export, ImageCalls};
 
+use crate::copy::{Copied, Copier, Gap, Missing};
 use crate::error::{Error, Result, damage};
-use crate::format::{BACKUPS, Manifest, Page, PartPages};
+use crate::evidence::amending;
+use crate::format::{BACKUPS, Condition, EVIDENCE, Manifest, PackedChunk, Page, PartPages};
 use crate::history::Survey;
 use crate::inventory::Stock;
 use crate::lock::{Lock, Sharing};
-use crate::merged::IndexedPack;
-use crate::pack::{Sealed, label};
 use crate::pages::{Cutter, Draft, size_of};
 use crate::repository::{Backup, Repository, new_id};
 use crate::roster::{Roster, Standing, overtaken};
 use crate::seal::random;
+use crate::spare::spare_of;
 use crate::store::Listed;
-use crate::transfer::{Transfer, compute};
+use crate::transfer::Transfer;
 
 /// A node that fails takes its view with it, and the backup starts again.
 const ATTEMPTS: u32 = 3;
 const PAGES_AT_ONCE: usize = 8;
-const FETCHES: usize = 4;
 
 impl Repository {
     /// Backs up a cluster, which stays in use. The chunks that an interrupted backup has stored are not sent again.
     ///
     /// # Errors
-    /// The caller is not a cluster administrator, the store is full, or data cannot be read.
+    /// The caller is not a cluster administrator, or the store is full. With [`Error::Incomplete`] the backup exists,
+    /// and has all but the data that the cluster cannot read.
     pub async fn create(&self, client: &Client, transfer: &Transfer) -> Result<Backup> {
-        let backup = Lock::during(&self.store, Sharing::Shared, transfer, async |lock| {
+        let (backup, gap) = Lock::during(&self.store, Sharing::Shared, transfer, async |lock| {
             let mut attempt = 1;
             loop {
                 match self.attempt(client, lock, transfer).await {
@@ -51,14 +51,45 @@ impl Repository {
         })
         .await?;
 
-        let note = ImageAsk::NoteBackup { backup: backup.id.clone(), began: backup.time };
-        if let Err(error) = client.call(GroupId::SYSTEM, note).await {
-            transfer.note(&format!("the backup is complete, but the cluster's status does not show it: {error}"));
+        let note = async {
+            if gap.is_none() {
+                let note = ImageAsk::NoteBackup { backup: backup.id.clone(), began: backup.time };
+                client.call(GroupId::SYSTEM, note).await?;
+            }
+            self.report(client, &self.condition().await?, gap.is_some(), None).await
+        };
+        if let Err(error) = note.await {
+            transfer.note(&format!("the backup is stored, but the cluster's status does not show it: {error}"));
         }
-        Ok(backup)
+
+        match gap {
+            None => Ok(backup),
+            Some(Gap { cause, may_pass }) => Err(Error::Incomplete { backup: Box::new(backup), cause, may_pass }),
+        }
     }
 
-    async fn attempt(&self, client: &Client, lock: &Lock, transfer: &Transfer) -> Result<Backup> {
+    /// The condition, with the packs that are archived. Mends the objects that have a spare.
+    async fn inspect(&self, condemned: &BTreeSet<String>, transfer: &Transfer) -> Result<Condition> {
+        let mut condition = self.condition().await?;
+        let mut archived = self.archived_packs().await?;
+        archived.retain(|object| !condition.damaged.contains_key(object));
+
+        if !archived.is_empty() {
+            transfer.note(&format!(
+                "the store has archived packs ({}), so their data is stored again: remove its lifecycle rule",
+                archived.len()
+            ));
+            archived.into_iter().for_each(|object| condition.add(object));
+            self.write_condition(&condition).await?;
+        }
+
+        if let Err(error) = self.mend_all(&condition, condemned).await {
+            transfer.note(&format!("a damaged object of an earlier backup stays as it is: {error}"));
+        }
+        Ok(condition)
+    }
+
+    async fn attempt(&self, client: &Client, lock: &Lock, transfer: &Transfer) -> Result<(Backup, Option<Gap>)> {
         Roster::settle(&self.store).await?;
 
         // First, so that any prune which it does not show keeps the backup from being entered.
@@ -77,9 +108,10 @@ impl Repository {
             None => None,
         };
 
-        let stock = Stock::load(self, base.filter(|_| previous.is_some()), &roster.condemned).await?;
+        let condition = self.inspect(&roster.condemned, transfer).await?;
+        let stock = Stock::load(self, base.filter(|_| previous.is_some()), &roster.condemned, &condition).await?;
         let previous = previous.unwrap_or_default();
-        let stored = self.list_layers(&previous, &roster.condemned).await?;
+        let stored = self.usable_layers(&previous, &roster.condemned, &condition).await?;
 
         let settled = client.settled_time().await;
         if let Err(error) = &settled {
@@ -89,10 +121,13 @@ impl Repository {
         let skip = latest_skip(client).await?;
 
         let export = Export::open(client, u64::from_be_bytes(random()), true).await?;
-        let job = Job { repository: self, export: &export, stock: &stock, previous, stored, transfer };
+        let copier = Copier { repository: self, export: &export, patience: client.deadline(), transfer };
+        let unread_before = previous.unread_chunks();
+        let job =
+            Job { repository: self, export: &export, copier, stock: &stock, previous, unread_before, stored, transfer };
         let copied = export.during(job.run()).await;
         export.close(true).await;
-        let (manifest, packs, evidence) = copied?;
+        let (manifest, Copied { packs, losses, gap }, evidence) = copied?;
 
         let time = export.survey().time;
         let id = new_id(time);
@@ -112,19 +147,23 @@ impl Repository {
 
         let backup = manifest.backup(&id)?;
         let name = format!("{BACKUPS}/{id}");
-        lock.check()?;
-        self.write(&name, manifest, &Transfer::default()).await?;
+        self.name_losses(&id, &manifest, &losses, transfer).await?;
+        lock.check().await?;
+        self.write_twice(&name, manifest, &Transfer::default()).await?;
 
         let outcome = match survey.enter(self, &id).await? {
             // A prune of Weft 0.2.1 makes no entry, so only the lock shows that none has run.
-            Standing::Entered => lock.check(),
+            Standing::Entered => lock.check().await,
             Standing::Kept => Ok(()),
             Standing::Missed => Err(overtaken()),
         };
         if let Err(error) = outcome {
-            return self.store.delete(&name).await.and(Err(error));
+            for object in [format!("{EVIDENCE}/{id}"), spare_of(&name), name] {
+                self.store.delete(&object).await?;
+            }
+            return Err(error);
         }
-        Ok(backup)
+        Ok((backup, gap))
     }
 }
 
@@ -136,18 +175,14 @@ async fn latest_skip(client: &Client) -> Result<u64> {
 struct Job<'a> {
     repository: &'a Repository,
     export: &'a Export<'a, Client>,
+    copier: Copier<'a>,
     stock: &'a Stock,
     previous: Manifest,
+    /// The chunks that `previous` references, and lacks.
+    unread_before: BTreeSet<ChunkId>,
     /// The layers of `previous`, except the condemned ones.
     stored: BTreeMap<String, Listed>,
     transfer: &'a Transfer,
-}
-
-/// The chunks of a space that the repository lacks.
-struct Missing {
-    group: GroupId,
-    space: SpaceId,
-    chunks: Vec<(ChunkId, u32)>,
 }
 
 /// A page that is in the repository, and what its records have.
@@ -165,8 +200,8 @@ struct Written {
 }
 
 impl Job<'_> {
-    /// Also returns the new packs, and the records for its evidence.
-    async fn run(&self) -> Result<(Manifest, Vec<IndexedPack>, Vec<Record>)> {
+    /// Also returns the records for its evidence.
+    async fn run(&self) -> Result<(Manifest, Copied, Vec<Record>)> {
         let survey = self.export.survey();
         let time_ns = survey.time.secs as u64 * 1_000_000_000 + u64::from(survey.time.nanos);
         let mut manifest = Manifest { time_ns, cluster: survey.cluster.encode(), ..Manifest::default() };
@@ -178,11 +213,21 @@ impl Job<'_> {
         }
         self.export.close(false).await;
 
-        let wanted = missing.iter().flat_map(|of| batches(&of.chunks).into_iter().map(move |batch| (of, batch)));
-        let chunks = futures::stream::iter(wanted).map(|(of, batch)| self.fetch(of, batch)).buffered(FETCHES);
-        let packs = self.repository.write_packs(chunks, self.transfer).await?;
-        manifest.added_bytes += packs.iter().map(|pack| pack.bytes() + pack.index_bytes).sum::<u64>();
-        Ok((manifest, packs, evidence))
+        let mut copied = self.copier.copy(missing).await?;
+        for volume in manifest.volumes_without_records()? {
+            let cause = format!("volume {} has no records in the cluster", volume.name);
+            copied.gap.get_or_insert(Gap { cause, may_pass: false });
+            copied.losses.spaces.insert(volume.space);
+            manifest.unread_chunks += 1;
+        }
+
+        manifest.added_bytes += copied.packs.iter().map(|pack| pack.bytes() + pack.index_bytes).sum::<u64>();
+        for part in &mut manifest.parts {
+            let unread = copied.losses.chunks.get(&SpaceId(part.space)).into_iter().flatten();
+            part.unread = unread.map(|chunk| PackedChunk::new(*chunk, 0)).collect();
+            manifest.unread_chunks += part.unread.len() as u64;
+        }
+        Ok((manifest, copied, evidence))
     }
 
     async fn copy_records(
@@ -209,17 +254,14 @@ impl Job<'_> {
         let write = |draft: Draft| async move {
             let all = image::chunks_in(&draft.records);
             let chunk_bytes = length(&all);
-            let mut chunks = if self.stock.has_base() { self.repository.new_chunks(&draft).await? } else { all };
+            let mut chunks = all;
+            if self.stock.has_base() {
+                let new = self.repository.new_chunks(&draft).await?;
+                chunks.retain(|known| new.binary_search(known).is_ok() || self.unread_before.contains(&known.0));
+            }
             chunks.retain(|(chunk, _)| !self.stock.index.has_lasting(*chunk));
 
-            let ranges = amending_keys(space);
-            let amending: Vec<Record> = draft
-                .records
-                .iter()
-                .filter(|(key, _)| ranges.iter().any(|range| range.contains(key)))
-                .cloned()
-                .collect();
-
+            let amending = amending(space, &draft.records);
             let lineage = Lineage::find(&draft.records);
             let bytes = size_of(&draft.records);
             self.transfer.expect(bytes);
@@ -246,20 +288,8 @@ impl Job<'_> {
             missing.chunks.extend(chunks);
         }
 
-        manifest.parts.push(PartPages { space: space.0, pages });
+        manifest.parts.push(PartPages { space: space.0, pages, unread: Vec::new() });
         Ok(missing)
-    }
-
-    async fn fetch(&self, of: &Missing, batch: Vec<(ChunkId, u32)>) -> Result<Vec<Sealed>> {
-        let chunks = self.export.fetch(of.group, of.space, &batch).await?;
-        let sealer = self.repository.sealer.clone();
-        let sealed = compute(move || {
-            chunks.into_iter().map(|(chunk, data)| (chunk, sealer.seal(&label(chunk), &data))).collect()
-        })
-        .await;
-
-        self.transfer.advance(length(&batch));
-        Ok(sealed)
     }
 }
 

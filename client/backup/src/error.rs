@@ -33,6 +33,20 @@ pub enum Error {
     /// An object of the repository is not as it was written.
     #[error("{0} is damaged")]
     Damaged(String),
+    /// The store has moved an object to an archive, from which it cannot be read.
+    #[error("{0} is archived by the store: restore it there, and remove the lifecycle rule")]
+    Archived(String),
+    /// A backup was made, but lacks the data that the cluster could not read. [`crate::Transfer::damaged_paths`] has the
+    /// files.
+    #[error("backup {} is incomplete: {cause}", backup.id)]
+    Incomplete {
+        /// The backup.
+        backup: Box<crate::Backup>,
+        /// Why one of its chunks could not be read.
+        cause: String,
+        /// Whether some are only out of reach, so that another attempt may get them.
+        may_pass: bool,
+    },
     /// The process stood still for so long that others may have taken its lock for abandoned.
     #[error("the command was paused for more than a minute, and has lost its lock on the repository; run it again")]
     LockLost,
@@ -55,7 +69,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 impl Error {
     /// Whether the repository is at fault, and not the way to it.
     pub fn is_damage(&self) -> bool {
-        matches!(self, Error::Missing(_) | Error::Damaged(_))
+        matches!(self, Error::Missing(_) | Error::Damaged(_) | Error::Archived(_))
     }
 
     /// For `map_err`.

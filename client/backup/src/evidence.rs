@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use weft_core::ids::SpaceId;
 use weft_core::image::Record;
+use weft_core::image::amend::amending_keys;
 
 use crate::error::{Error, Result, damage};
 use crate::format::{Change, EVIDENCE, Evidence, Manifest};
@@ -30,6 +32,28 @@ impl Repository {
             records: records.into_iter().map(|(key, value)| Change { key, value: Some(value) }).collect(),
         };
         self.write(&object(id), evidence, &Transfer::default()).await
+    }
+
+    /// Derives damaged evidence from its backup again, if that can be read.
+    pub(crate) async fn mend_evidence(&self, id: &str) -> Result<()> {
+        let derive = async {
+            let manifest = self.manifest(id).await?;
+            let mut records = Vec::new();
+            for part in &manifest.parts {
+                let space = SpaceId(part.space);
+                let ranges = amending_keys(space);
+                for page in part
+                    .pages
+                    .iter()
+                    .filter(|page| ranges.iter().any(|keys| page.start < keys.end && keys.start < page.end))
+                {
+                    records.extend(amending(space, &self.read_page(page).await?));
+                }
+            }
+            self.write_evidence(id, &manifest, records).await
+        };
+
+        if damage(self.evidence_manifest(id).await)?.is_ok() { Ok(()) } else { damage(derive.await).map(drop) }
     }
 
     pub(crate) async fn evidence_records(&self, id: &str) -> Result<BTreeMap<Bytes, Bytes>> {
@@ -89,7 +113,7 @@ impl Repository {
                 Err(_) => !removed.contains(&id),
             };
             if !stays {
-                lock.check()?;
+                lock.check().await?;
                 self.store.delete(&object(&id)).await?;
             }
         }
@@ -107,6 +131,12 @@ impl Successors {
         let at = self.made.iter().rposition(is_before).map_or(0, |at| at + 1);
         self.made.insert(at, Made { id, manifest: Ok(manifest) });
     }
+}
+
+/// Those of a space's records that amend older backups.
+pub(crate) fn amending(space: SpaceId, records: &[Record]) -> Vec<Record> {
+    let ranges = amending_keys(space);
+    records.iter().filter(|(key, _)| ranges.iter().any(|range| range.contains(key))).cloned().collect()
 }
 
 /// Whether it amends a kept backup, and its branch keeps no later one.

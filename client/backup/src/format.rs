@@ -5,11 +5,15 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 use serde::{Deserialize, Serialize};
+use weft_core::ids::{ChunkId, ClientId};
+
+use crate::error::{Error, Result};
 
 /// The repository format that this build reads and writes.
 pub(crate) const FORMAT: u32 = 1;
 
 pub(crate) const CONFIG: &str = "config";
+pub(crate) const CONDITION: &str = "condition";
 pub(crate) const BACKUPS: &str = "backups";
 pub(crate) const PAGES: &str = "pages";
 pub(crate) const PACKS: &str = "packs";
@@ -21,7 +25,7 @@ pub(crate) const LOCKS: &str = "locks";
 pub(crate) const ROSTER: &str = "roster";
 
 /// The only object in clear, as JSON.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Config {
     pub(crate) format: u32,
     /// Of PBKDF2, which turns the key file into the key that seals `key`. Hexadecimal.
@@ -34,6 +38,22 @@ pub(crate) struct Config {
 }
 
 impl Config {
+    pub(crate) fn parse(text: &[u8]) -> Result<Config> {
+        let damaged = || Error::Damaged(CONFIG.into());
+        let value: serde_json::Value = serde_json::from_slice(text).map_err(|_| damaged())?;
+        let format = value["format"].as_u64().unwrap_or(0);
+
+        // One flipped bit makes a 3 of the format, and then the checksum fits the real one.
+        let config = serde_json::from_value::<Config>(value).ok();
+        match config.filter(|config| config.checksum == Config { format: FORMAT, ..config.clone() }.sum()) {
+            Some(config) if config.format == FORMAT => Ok(config),
+            None if format > u64::from(FORMAT) => {
+                Err(Error::Invalid(format!("the repository has format {format}, which needs a newer weft")))
+            }
+            _ => Err(damaged()),
+        }
+    }
+
     pub(crate) fn sum(&self) -> String {
         let text = format!("{} {} {} {}", self.format, self.salt, self.rounds, self.key);
         format!("{:016x}", xxhash_rust::xxh3::xxh3_64(text.as_bytes()))
@@ -80,6 +100,32 @@ pub(crate) struct Manifest {
     /// Whether it has left [`Evidence`].
     #[prost(bool, tag = "13")]
     pub(crate) has_evidence: bool,
+    /// How many chunks the cluster could not read. A volume without records counts as one.
+    #[prost(uint64, tag = "14")]
+    pub(crate) unread_chunks: u64,
+}
+
+/// What is known of the repository's objects.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Condition {
+    /// Where the present pass goes on, of 2^32.
+    #[prost(uint64, tag = "1")]
+    pub(crate) cursor: u64,
+    /// When it began, and when the last complete one did, in Unix nanoseconds.
+    #[prost(uint64, tag = "2")]
+    pub(crate) began_ns: u64,
+    #[prost(uint64, tag = "3")]
+    pub(crate) verified_ns: u64,
+    /// The objects that are damaged, missing or archived.
+    #[prost(btree_map = "string, message", tag = "4")]
+    pub(crate) damaged: BTreeMap<String, Offsets>,
+}
+
+/// Those of a pack's damaged chunks; none for the whole object.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Offsets {
+    #[prost(uint32, repeated, tag = "1")]
+    pub(crate) offsets: Vec<u32>,
 }
 
 /// The erasures, revocations and inheritance that the backup of the same name knows.
@@ -113,6 +159,9 @@ pub(crate) struct PartPages {
     /// In key order. There are no records between them.
     #[prost(message, repeated, tag = "2")]
     pub(crate) pages: Vec<Page>,
+    /// The chunks that the cluster could not read, with a size of 0.
+    #[prost(message, repeated, tag = "3")]
+    pub(crate) unread: Vec<PackedChunk>,
 }
 
 /// The records in `start..end` that result from applying layers in order.
@@ -172,6 +221,16 @@ pub(crate) struct PackedChunk {
     /// Its size once sealed.
     #[prost(uint32, tag = "3")]
     pub(crate) stored_bytes: u32,
+}
+
+impl PackedChunk {
+    pub(crate) fn new(chunk: ChunkId, stored_bytes: u32) -> PackedChunk {
+        PackedChunk { client: chunk.client.0, counter: chunk.counter, stored_bytes }
+    }
+
+    pub(crate) fn chunk(&self) -> ChunkId {
+        ChunkId { client: ClientId(self.client), counter: self.counter }
+    }
 }
 
 /// Copies of the indexes of some packs, by their names.

@@ -8,9 +8,11 @@ use futures::StreamExt;
 use weft_core::ids::SiteId;
 
 use crate::error::{Error, Result};
-use crate::format::{BACKUPS, Manifest};
+use crate::format::{BACKUPS, EVIDENCE, Manifest, PAGES};
 use crate::repository::{Backup, READS, Repository};
 use crate::roster::{Roster, Standing};
+use crate::spare::{SPARE_SUFFIX, spare_of};
+use crate::transfer::Transfer;
 
 /// A repository's backups, in the order in which they were made.
 pub(crate) struct History(pub(crate) Vec<Made>);
@@ -41,11 +43,14 @@ impl Survey {
         // Weft 0.2.1 does not enter its backups in the roster, so only a listing shows the latest of those.
         let mut listed = repository.store.list(BACKUPS).await?;
         listed.extend(repository.store.list(BACKUPS).await?);
+        // It also leads to the spare of a manifest that is lost together with its entry.
+        let evidence = repository.store.list(EVIDENCE).await?;
         // After the listing, so that it has all that the listed manifests name.
         let roster = Roster::load(repository).await?;
 
-        let ids: BTreeSet<String> = listed.keys().chain(&roster.ids).cloned().collect();
+        let ids: BTreeSet<String> = listed.keys().chain(evidence.keys()).chain(&roster.ids).cloned().collect();
         let mut all = Vec::new();
+        let mut gone = Vec::new();
         let mut missed = Vec::new();
         for made in read(repository, ids.into_iter().collect()).await {
             let is_gone = !listed.contains_key(&made.id) && matches!(made.manifest, Err(Error::Missing(_)));
@@ -54,9 +59,19 @@ impl Survey {
                 && roster.has_missed(repository, &made.id, manifest.roster).await?
             {
                 missed.push(made.id);
-            } else if !is_gone {
-                all.push(made);
+            } else {
+                if is_gone { &mut gone } else { &mut all }.push(made);
             }
+        }
+
+        // A prune condemns a manifest's spare before it deletes that, and a backup that fails deletes its evidence.
+        let is_lost = |made: &Made| {
+            let is_known = roster.ids.contains(&made.id) && evidence.contains_key(&made.id);
+            is_known && !roster.is_blocked() && !roster.condemned.contains(&spare_of(&format!("{BACKUPS}/{}", made.id)))
+        };
+        gone.retain(is_lost);
+        if !gone.is_empty() && has_spares(repository).await? {
+            all.extend(gone);
         }
 
         sort(&mut all);
@@ -87,11 +102,17 @@ impl History {
     }
 
     /// Loads what is needed to resolve `wanted`.
-    pub(crate) async fn load_for(repository: &Repository, wanted: &str) -> Result<History> {
-        if is_latest(wanted) {
-            return Ok(Survey::load_proven(repository).await?.history);
+    pub(crate) async fn load_for(repository: &Repository, wanted: &str, transfer: &Transfer) -> Result<History> {
+        let Survey { history, roster, .. } = Survey::load(repository).await?;
+        if !is_latest(wanted) {
+            return Ok(history);
         }
-        History::load(repository).await
+
+        match roster.check() {
+            Err(_) if transfer.skips_damaged => transfer.note("the roster is damaged, so `latest` rests on a listing"),
+            checked => checked?,
+        }
+        history.whole()
     }
 
     pub(crate) fn ids(&self) -> Vec<String> {
@@ -166,6 +187,13 @@ impl History {
             later.backup(later_id)?.cluster.name
         )))
     }
+}
+
+/// If not, a prune of Weft 0.2.1 has run since the last backup. That deletes all spares, and leaves the roster as it is.
+async fn has_spares(repository: &Repository) -> Result<bool> {
+    let mut found = false;
+    repository.store.visit(PAGES, |name, _| found |= name.ends_with(SPARE_SUFFIX)).await?;
+    Ok(found)
 }
 
 fn is_latest(wanted: &str) -> bool {

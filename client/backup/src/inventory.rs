@@ -1,7 +1,8 @@
 //! Inventories, which let a backup rely on the chunks of an earlier one without reading the index of each pack.
 //!
 //! A *batch* is the packs that one command wrote together; their names have one suffix. An inventory has a checksum of
-//! each batch's listing, and says that its backup has all its chunks while these objects exist. That stays true whatever
+//! each batch's listing, and says that its backup has all its chunks, except those that its manifest lists as
+//! unread, while these objects exist. That stays true whatever
 //! other commands do. An inventory that is outdated, damaged or missing only costs the next backup a read of all indexes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::error::{Result, damage};
-use crate::format::{INDEX, INVENTORY, Inventory, MERGED, PACKS};
+use crate::format::{Condition, INDEX, INVENTORY, Inventory, MERGED, PACKS};
 use crate::index::{Index, Listing};
 use crate::merged::{IndexedPack, MERGED_CHUNKS, Merger};
 use crate::pack::batch_of;
@@ -52,16 +53,17 @@ impl Stock {
         repository: &Repository,
         base: Option<&str>,
         condemned: &BTreeSet<String>,
+        condition: &Condition,
     ) -> Result<Stock> {
         if let Some(id) = base
             && let Ok(inventory) = damage(repository.read::<Inventory>(&format!("{INVENTORY}/{id}")).await)?
-            && let Some((added, copies)) = list_additions(repository, &inventory, condemned).await?
+            && let Some((added, copies)) = list_additions(repository, &inventory, condemned, condition).await?
             && let Ok(small_copies) = damage(verify_copies(repository, copies).await)?
         {
             return Ok(Stock {
                 proven: Some(inventory),
                 small_copies,
-                index: Index::of_listing(repository, added, condemned).await?,
+                index: Index::of_listing(repository, added, condemned, condition).await?,
             });
         }
 
@@ -69,7 +71,7 @@ impl Stock {
         Ok(Stock {
             proven: None,
             small_copies: Vec::new(),
-            index: Index::of_listing(repository, all, condemned).await?,
+            index: Index::of_listing(repository, all, condemned, condition).await?,
         })
     }
 
@@ -117,12 +119,16 @@ async fn verify_copies(repository: &Repository, mut names: Vec<String>) -> Resul
     Ok(names)
 }
 
-/// The objects of the batches that an inventory lacks, and its merged indexes; `None` if one of its batches has changed.
+/// The objects of the batches that an inventory lacks, and its merged indexes; `None` if one of its batches has changed
+/// or is damaged.
 async fn list_additions(
     repository: &Repository,
     inventory: &Inventory,
     condemned: &BTreeSet<String>,
+    condition: &Condition,
 ) -> Result<Option<(Listing, Vec<String>)>> {
+    let is_trusted = |pack: &String| !condemned.contains(pack) && !condition.damaged.contains_key(pack);
+
     let mut found = Inventory::default();
     let mut added = Listing::default();
     let mut copies = Vec::new();
@@ -131,7 +137,7 @@ async fn list_additions(
         let visit = |name: String, listed: crate::store::Listed| {
             if !inventory.sums.contains_key(batch_of(&name)) {
                 added.insert(name, listed);
-            } else if !condemned.contains(&format!("{PACKS}/{name}")) {
+            } else if is_trusted(&format!("{PACKS}/{name}")) {
                 found.add(dir, &name, listed.bytes);
                 copies.extend((dir == MERGED).then_some(name));
             }

@@ -18,18 +18,24 @@
 //! ```
 //!
 //! Invariants:
-//! - Only inventories change. A pack is written before its index, and a manifest after all that it names.
+//! - Only inventories and the condition change. A pack is written before its index, and a manifest after all that it
+//!   names.
 //! - Only `prune` deletes, in the opposite order, and only data that it has announced in the roster.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "backups do not run in the simulator")]
 
+mod affected;
 mod amend;
 mod ballot;
+mod check;
 mod cloud;
+mod condition;
+mod copy;
 mod create;
 mod error;
 mod evidence;
 mod format;
 mod get;
+mod heal;
 mod history;
 mod index;
 mod inventory;
@@ -44,6 +50,7 @@ mod restore;
 mod retention;
 mod roster;
 mod seal;
+mod spare;
 mod store;
 #[cfg(test)]
 mod sweep;
@@ -54,6 +61,7 @@ mod verify;
 pub use amend::Amended;
 pub use error::{Error, Result};
 pub use get::Extracted;
+pub use heal::Healed;
 pub use key::Key;
 pub use prune::Pruned;
 pub use repository::{Backup, Repository};

@@ -3,23 +3,29 @@
 //! A command writes its lock and then lists the others, so of two that conflict at least one sees the other. A lock is an
 //! empty object, which fits into a full store. It is a lease: its holder renews it, and stops once it has failed to do so
 //! for well under the time after which others ignore it. They measure that time themselves, so no clock must be right.
+//! They also delete it then, so a holder whose lock is still there after an outage can go on.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::process::{Pid, test_kill_process};
 
 use crate::error::{Error, Result};
 use crate::format::LOCKS;
 use crate::seal::{hex, random};
-use crate::store::Store;
+use crate::store::{Listed, Store};
 use crate::transfer::Transfer;
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(15);
 const HOLDER_TERM: Duration = Duration::from_secs(90);
 const ABANDONED_AFTER: Duration = Duration::from_secs(150);
+/// How often a holder looks for the end of another command's attempt.
+const REVIVAL_ATTEMPTS: u32 = 10;
+const REVIVAL_PAUSE: Duration = Duration::from_secs(1);
+/// Takes the place of a lock that may not be deleted.
+const RELEASED: Bytes = Bytes::from_static(b"released");
 
 /// Who may hold the lock meanwhile.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,8 +36,27 @@ pub(crate) enum Sharing {
 
 /// A lock that is held.
 pub(crate) struct Lock {
-    /// When the last renewal began, by both clocks: the monotonic one stands still while the machine is suspended.
-    renewed: Arc<Mutex<(Instant, SystemTime)>>,
+    store: Store,
+    sharing: Sharing,
+    /// Locked while it is renewed.
+    name: tokio::sync::Mutex<String>,
+    /// The other locks that were there when it was taken.
+    earlier: Vec<String>,
+    renewed: Mutex<Moment>,
+}
+
+/// By both clocks: the monotonic one stands still while the machine is suspended.
+#[derive(Clone, Copy)]
+struct Moment(Instant, SystemTime);
+
+impl Moment {
+    fn now() -> Moment {
+        Moment(Instant::now(), SystemTime::now())
+    }
+
+    fn elapsed(self) -> Duration {
+        self.0.elapsed().max(self.1.elapsed().unwrap_or_default())
+    }
 }
 
 impl Lock {
@@ -42,8 +67,7 @@ impl Lock {
         transfer: &Transfer,
         work: impl AsyncFnOnce(&Lock) -> Result<T>,
     ) -> Result<T> {
-        let held = Lock::acquire(store, sharing, transfer).await?;
-        held.run(store, work).await
+        Lock::acquire(store, sharing, transfer).await?.run(work).await
     }
 
     /// As [`Lock::during`], but goes on without the lock if the store may only be read.
@@ -53,7 +77,7 @@ impl Lock {
         work: impl AsyncFnOnce() -> Result<T>,
     ) -> Result<T> {
         match Lock::acquire(store, Sharing::Shared, transfer).await {
-            Ok(held) => held.run(store, async |_| work().await).await,
+            Ok(lock) => lock.run(async |_| work().await).await,
             Err(error) => {
                 transfer.note(&format!("going on without a lock, so no prune must run meanwhile: {error}"));
                 work().await
@@ -62,25 +86,94 @@ impl Lock {
     }
 
     /// Call it before each step that would do harm without the lock.
-    pub(crate) fn check(&self) -> Result<()> {
-        let (monotonic, wall) = *self.renewed.lock();
-        let silence = monotonic.elapsed().max(wall.elapsed().unwrap_or_default());
-        if silence < HOLDER_TERM { Ok(()) } else { Err(Error::LockLost) }
+    pub(crate) async fn check(&self) -> Result<()> {
+        while self.term_left().is_zero() {
+            self.revive().await?;
+        }
+        Ok(())
     }
 
-    async fn acquire(store: &Store, sharing: Sharing, transfer: &Transfer) -> Result<Held> {
-        let kind = u8::from(sharing == Sharing::Exclusive);
-        let own = format!("{kind}-{}-{}-{}", machine(), std::process::id(), hex(&random::<8>()));
-        let name = format!("{LOCKS}/{own}");
+    fn term_left(&self) -> Duration {
+        HOLDER_TERM.saturating_sub(self.renewed.lock().elapsed())
+    }
 
+    /// Takes a new lock, if no other command has taken the old one for abandoned.
+    async fn revive(&self) -> Result<()> {
+        let mut name = self.name.lock().await;
+        if !self.term_left().is_zero() {
+            return Ok(());
+        }
+
+        let began = Moment::now();
+        let next = new_name(self.sharing);
+        self.store.put(&object(&next), Vec::new()).await?;
+
+        for _ in 0..REVIVAL_ATTEMPTS {
+            let mut locks = list(&self.store).await?;
+            if locks.remove(&*name).is_none() || locks.remove(&next).is_none() {
+                break;
+            }
+
+            locks.retain(|other, listed| listed.bytes == 0 && !self.earlier.contains(other) && conflicts(&next, other));
+            if locks.is_empty() {
+                release(&self.store, &std::mem::replace(&mut *name, next)).await;
+                *self.renewed.lock() = began;
+                return Ok(());
+            }
+            tokio::time::sleep(REVIVAL_PAUSE).await;
+        }
+
+        release(&self.store, &next).await;
+        Err(Error::LockLost)
+    }
+
+    async fn renew(&self) {
+        if self.term_left().is_zero() {
+            // The next check reports a failure.
+            let _ = self.revive().await;
+            return;
+        }
+
+        // A write after the term could bring back a lock that another command has deleted.
+        let name = self.name.lock().await;
+        let began = Moment::now();
+        let written = tokio::time::timeout(self.term_left(), self.store.put(&object(&name), Vec::new())).await;
+        if matches!(written, Ok(Ok(()))) && !self.term_left().is_zero() {
+            *self.renewed.lock() = began;
+        }
+    }
+
+    async fn run<T>(self, work: impl AsyncFnOnce(&Lock) -> Result<T>) -> Result<T> {
+        let renew = async {
+            loop {
+                tokio::time::sleep(RENEW_INTERVAL).await;
+                self.renew().await;
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            result = work(&self) => result,
+            never = renew => never,
+        };
+
+        release(&self.store, &self.name.into_inner()).await;
+        result
+    }
+
+    async fn acquire(store: &Store, sharing: Sharing, transfer: &Transfer) -> Result<Lock> {
+        let name = new_name(sharing);
         let mut renewals = Renewals::default();
         for attempt in 0u32.. {
-            let lock = Lock { renewed: Arc::new(Mutex::new((Instant::now(), SystemTime::now()))) };
-            store.put(&name, Vec::new()).await?;
-            match is_contested(store, &own, &mut renewals, Instant::now()).await {
-                Ok(false) => return Ok(Held { lock, name }),
-                contested => store.delete(&name).await.and(contested)?,
-            };
+            let renewed = Mutex::new(Moment::now());
+            store.put(&object(&name), Vec::new()).await?;
+
+            let contested = is_contested(store, &name, &mut renewals, Instant::now()).await;
+            if matches!(contested, Ok(false)) {
+                let earlier = renewals.0.into_keys().collect();
+                return Ok(Lock { store: store.clone(), sharing, name: name.into(), earlier, renewed });
+            }
+            release(store, &name).await;
+            contested?;
 
             if attempt == 0 {
                 let other = if sharing == Sharing::Shared { "a prune" } else { "other commands" };
@@ -94,35 +187,30 @@ impl Lock {
     }
 }
 
-struct Held {
-    lock: Lock,
-    name: String,
+fn new_name(sharing: Sharing) -> String {
+    let kind = u8::from(sharing == Sharing::Exclusive);
+    format!("{kind}-{}-{}-{}", machine(), std::process::id(), hex(&random::<8>()))
 }
 
-impl Held {
-    async fn run<T>(self, store: &Store, work: impl AsyncFnOnce(&Lock) -> Result<T>) -> Result<T> {
-        let renew = async {
-            loop {
-                tokio::time::sleep(RENEW_INTERVAL).await;
-                let began = (Instant::now(), SystemTime::now());
-                if self.lock.check().is_ok()
-                    && store.put(&self.name, Vec::new()).await.is_ok()
-                    && self.lock.check().is_ok()
-                {
-                    *self.lock.renewed.lock() = began;
-                }
-            }
-        };
+fn object(name: &str) -> String {
+    format!("{LOCKS}/{name}")
+}
 
-        let result = tokio::select! {
-            biased;
-            result = work(&self.lock) => result,
-            never = renew => never,
-        };
+fn conflicts(one: &str, other: &str) -> bool {
+    one.starts_with('1') || other.starts_with('1')
+}
 
-        // One that stays is ignored once it is abandoned.
-        let _ = store.delete(&self.name).await;
-        result
+/// Twice, since a listing may omit one.
+async fn list(store: &Store) -> Result<BTreeMap<String, Listed>> {
+    let mut locks = store.list(LOCKS).await?;
+    locks.extend(store.list(LOCKS).await?);
+    Ok(locks)
+}
+
+/// One that stays all the same is ignored once it is abandoned.
+async fn release(store: &Store, name: &str) {
+    if store.delete(&object(name)).await.is_err() {
+        let _ = store.put(&object(name), vec![RELEASED]).await;
     }
 }
 
@@ -144,18 +232,19 @@ impl Renewals {
 
 /// Whether a lock that is in use conflicts with `own`. Removes abandoned ones.
 async fn is_contested(store: &Store, own: &str, renewals: &mut Renewals, now: Instant) -> Result<bool> {
-    // Twice, since a listing may omit one.
-    let mut locks = store.list(LOCKS).await?;
-    locks.extend(store.list(LOCKS).await?);
+    let mut locks = list(store).await?;
     locks.remove(own).ok_or(Error::LockLost)?;
+    renewals.0.retain(|name, _| locks.contains_key(name));
 
     let mut is_contested = false;
+    let mut may_delete = true;
     for (name, listed) in locks {
-        if renewals.silence(&name, listed.modified, now) > ABANDONED_AFTER || has_ended_here(&name) {
+        let is_released = listed.bytes > 0;
+        if is_released || renewals.silence(&name, listed.modified, now) > ABANDONED_AFTER || has_ended_here(&name) {
             // It is ignored even if it stays: the key may have no right to delete.
-            let _ = store.delete(&format!("{LOCKS}/{name}")).await;
+            may_delete = may_delete && store.delete(&object(&name)).await.is_ok();
         } else {
-            is_contested |= own.starts_with('1') || name.starts_with('1');
+            is_contested |= conflicts(own, &name);
         }
     }
     Ok(is_contested)
@@ -226,10 +315,18 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_holder_that_was_suspended_stops() {
-        let lock = |ago| Lock { renewed: Arc::new(Mutex::new((Instant::now(), SystemTime::now() - ago))) };
-        assert!(lock(RENEW_INTERVAL).check().is_ok());
-        assert!(matches!(lock(HOLDER_TERM).check(), Err(Error::LockLost)));
+    #[tokio::test]
+    async fn a_holder_goes_on_after_an_outage_unless_its_lock_was_taken_for_abandoned() {
+        let store = Store::in_memory();
+        let lock = Lock::acquire(&store, Sharing::Shared, &Transfer::default()).await.unwrap();
+        let suspend = || *lock.renewed.lock() = Moment(Instant::now(), SystemTime::now() - HOLDER_TERM);
+
+        suspend();
+        lock.check().await.unwrap();
+
+        suspend();
+        store.delete(&object(&lock.name.lock().await)).await.unwrap();
+        assert!(matches!(lock.check().await, Err(Error::LockLost)));
+        assert!(store.list(LOCKS).await.unwrap().is_empty());
     }
 }

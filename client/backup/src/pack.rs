@@ -58,11 +58,7 @@ impl Repository {
     }
 
     async fn write_pack(&self, name: String, pack: Vec<Sealed>) -> Result<IndexedPack> {
-        let packed = |(chunk, sealed): &Sealed| PackedChunk {
-            client: chunk.client.0,
-            counter: chunk.counter,
-            stored_bytes: sealed.len() as u32,
-        };
+        let packed = |(chunk, sealed): &Sealed| PackedChunk::new(*chunk, sealed.len() as u32);
         let index = PackIndex { chunks: pack.iter().map(packed).collect() };
 
         self.store.put(&format!("{PACKS}/{name}"), pack.into_iter().map(|(_, sealed)| sealed).collect()).await?;

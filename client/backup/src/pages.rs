@@ -6,12 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
 use weft_core::ids::{ChunkId, SpaceId};
 use weft_core::image::{self, Difference, Digest, END, PageSize, Record, START};
 
 use crate::error::{Error, Result, damage};
-use crate::format::{Change, Layer, LayerRef, Manifest, PAGES, Page};
-use crate::repository::{Repository, new_name};
+use crate::format::{Change, Condition, Layer, LayerRef, Manifest, PAGES, Page};
+use crate::repository::{READS, Repository, new_name};
+use crate::spare::{SPARE_SUFFIX, spare_name, spare_of};
 use crate::store::Listed;
 use crate::transfer::Transfer;
 
@@ -92,11 +94,19 @@ fn size_of_changes(changes: &[Difference]) -> u64 {
     changes.iter().map(|(key, value)| (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64).sum()
 }
 
+impl LayerRef {
+    /// How many of the layer and its spare are listed with the right size.
+    fn copies(&self, stored: &BTreeMap<String, Listed>) -> usize {
+        let is_stored = |name: &String| stored.get(name).is_some_and(|listed| listed.bytes == self.stored_bytes);
+        usize::from(is_stored(&self.name)) + usize::from(is_stored(&spare_name(&self.name)))
+    }
+}
+
 impl Page {
     /// Checks the page's objects against a listing of them.
     pub(crate) fn check_stored(&self, stored: &BTreeMap<String, Listed>) -> Result<()> {
         self.layers.iter().try_for_each(|layer| match stored.get(&layer.name) {
-            Some(listed) if listed.bytes == layer.stored_bytes => Ok(()),
+            _ if layer.copies(stored) > 0 => Ok(()),
             Some(_) => Err(Error::Damaged(format!("{PAGES}/{}", layer.name))),
             None => Err(Error::Missing(format!("{PAGES}/{}", layer.name))),
         })
@@ -137,31 +147,54 @@ impl Repository {
         Ok(chunks)
     }
 
-    /// The listing of a backup's layers, except the condemned ones.
-    pub(crate) async fn list_layers(
+    /// The listing of the layers of a backup that a new one can use. Those that lack a copy get it again.
+    pub(crate) async fn usable_layers(
         &self,
         manifest: &Manifest,
         condemned: &BTreeSet<String>,
+        condition: &Condition,
     ) -> Result<BTreeMap<String, Listed>> {
-        let mut wanted = BTreeSet::new();
+        let mut wanted = BTreeMap::new();
         for page in manifest.parts.iter().flat_map(|part| &part.pages) {
-            wanted.extend(page.layers.iter().map(|layer| layer.name.as_str()));
+            wanted.extend(page.layers.iter().map(|layer| (layer.name.clone(), layer.clone())));
         }
+        wanted.retain(|name, _| {
+            let object = format!("{PAGES}/{name}");
+            !condemned.contains(&spare_of(&object)) && !condemned.contains(&object)
+        });
 
         let mut stored = BTreeMap::new();
         let visit = |name: String, listed| {
-            if wanted.contains(name.as_str()) && !condemned.contains(&format!("{PAGES}/{name}")) {
+            let object = format!("{PAGES}/{name}");
+            if wanted.contains_key(name.trim_end_matches(SPARE_SUFFIX)) && !condition.damaged.contains_key(&object) {
                 stored.insert(name, listed);
             }
         };
         self.store.visit(PAGES, visit).await?;
+
+        let lacking: Vec<LayerRef> = wanted.into_values().filter(|layer| layer.copies(&stored) < 2).collect();
+        let mend = |layer: LayerRef| async move {
+            Ok::<_, Error>((self.mend(&format!("{PAGES}/{}", layer.name)).await?, layer))
+        };
+        let mut mended = futures::stream::iter(lacking).map(mend).buffer_unordered(READS);
+        while let Some((is_intact, layer)) = mended.try_next().await? {
+            stored.remove(&spare_name(&layer.name));
+            stored.remove(&layer.name);
+            stored.extend(is_intact.then_some((layer.name, Listed { bytes: layer.stored_bytes, modified: 0 })));
+        }
         Ok(stored)
     }
 
     async fn merge(&self, layers: &[LayerRef], start: &Bytes, end: &Bytes) -> Result<Vec<Record>> {
         let read = |layer: &LayerRef| {
             let name = format!("{PAGES}/{}", layer.name);
-            async move { self.read::<Layer>(&name).await }
+            async move {
+                let read = self.read_either::<Layer>(&name).await;
+                if read.as_ref().is_err_and(Error::is_damage) {
+                    self.store.lost_layers.lock().insert(name);
+                }
+                read
+            }
         };
         let layers = futures::future::try_join_all(layers.iter().map(read)).await?;
 
@@ -215,9 +248,9 @@ impl Repository {
         let bytes = size_of_changes(&changes);
         let layer = Layer { changes: changes.into_iter().map(|(key, value)| Change { key, value }).collect() };
 
-        let stored_bytes = self.write(&format!("{PAGES}/{name}"), layer, transfer).await?;
+        let stored_bytes = self.write_twice(&format!("{PAGES}/{name}"), layer, transfer).await?;
         page.layers.push(LayerRef { name, stored_bytes, bytes });
-        Ok((page, stored_bytes))
+        Ok((page, 2 * stored_bytes))
     }
 }
 

@@ -4,20 +4,23 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, TryStreamExt};
-use weft_core::ids::SiteId;
+use weft_core::ids::{ChunkId, SiteId};
+use weft_proto::image::batches;
 
+use crate::check::Checker;
 use crate::error::{Error, Result};
 use crate::format::{BACKUPS, EVIDENCE, INDEX, INVENTORY, Inventory, MERGED, Manifest, PACKS, PAGES, ROSTER};
 use crate::history::{History, Made, Survey};
-use crate::index::{Entry, Index, Pack};
+use crate::index::{Form, Index, Pack};
 use crate::lock::{Lock, Sharing};
 use crate::merged::{IndexedPack, Merger};
+use crate::pack::Sealed;
 use crate::repository::{READS, Repository};
 use crate::retention::{Branch, Dated, Retention};
 use crate::roster::Roster;
+use crate::spare::{spare_name, spare_of};
 use crate::store::Listed;
 use crate::transfer::Transfer;
-use crate::verify::Checker;
 
 /// A pack is rewritten once this fraction of it is unused.
 const WASTE_DIVISOR: u64 = 10;
@@ -40,17 +43,27 @@ impl Repository {
     /// Removes the backups that `retention` does not keep. It waits for other commands, and they wait for it.
     ///
     /// # Errors
-    /// A backup that would be kept is damaged. Nothing is then removed: an older one may be the last that is intact.
+    /// A backup that would be kept has damage that no [verification](Repository::verify) has recorded, or has lost
+    /// records. Nothing is then removed: an older one may be the last that is intact. Or the key may not delete.
     pub async fn prune(&self, retention: &Retention, dry_run: bool, transfer: &Transfer) -> Result<Pruned> {
         if dry_run {
-            return select(Survey::load_proven(self).await?.history, retention);
+            let Survey { history, roster, .. } = Survey::load_proven(self).await?;
+            let condition = self.condition().await?;
+            if !condition.damaged.keys().any(|object| object.starts_with(PACKS)) {
+                return select(&history, retention, &BTreeSet::new());
+            }
+
+            let index = Index::load_beside(self, &roster.condemned, &condition).await?;
+            return Ok(self.mark_kept(&history, retention, &index).await?.0);
         }
+
+        // Otherwise it would condemn what it cannot delete.
+        self.store.delete(&format!("{PACKS}/probe")).await?;
 
         Lock::during(&self.store, Sharing::Exclusive, transfer, async |lock| {
             Roster::settle(&self.store).await?;
             let Survey { history, mut roster, missed } = Survey::load_proven(self).await?;
             roster.ids = history.ids().into_iter().collect();
-            let pruned = select(history, retention)?;
 
             // Before the packs, so that it has no copy of an index that this prune does not see.
             let mut outdated = BTreeSet::new();
@@ -58,9 +71,13 @@ impl Repository {
                 self.store.visit(dir, |name, _| _ = outdated.insert(format!("{dir}/{name}"))).await?;
             }
 
-            let (index, marks) = match self.mark(&pruned.kept, &roster.condemned).await {
+            let mut index = self.load_proven(&roster.condemned, transfer).await?;
+            let (pruned, marks) = match self.mark_kept(&history, retention, &index).await {
                 // A listing may have omitted what seems to be missing.
-                Err(Error::Invalid(_)) => self.mark(&pruned.kept, &roster.condemned).await?,
+                Err(Error::Invalid(_)) => {
+                    index = self.load_proven(&roster.condemned, transfer).await?;
+                    self.mark_kept(&history, retention, &index).await?
+                }
                 marked => marked?,
             };
 
@@ -69,17 +86,21 @@ impl Repository {
             let garbage = Garbage::find(&index, &marks, &pages, &roster.condemned);
             let removed: Vec<String> = pruned.removed.iter().cloned().chain(missed).collect();
 
-            lock.check()?;
+            lock.check().await?;
             let dirs = [BACKUPS, PAGES, PACKS, INDEX, MERGED, INVENTORY, EVIDENCE, ROSTER];
             let partial: u64 = dirs.into_iter().map(|dir| self.store.remove_partial_files(dir)).sum();
             let manifests: u64 = removed.iter().filter_map(|id| backups.get(id)).map(|listed| listed.bytes).sum();
 
             // Whole objects go first, so that a full store has room for the packs that are rewritten.
-            let sweep = Sweep { repository: self, lock, transfer };
+            let sweep = Sweep { repository: self, index: &index, lock, transfer };
             sweep.remove(&mut roster, &removed, &garbage.objects).await?;
             let mut gone = garbage.objects;
             gone.extend(garbage.sparse.iter().map(|(pack, _)| pack.object()));
-            let written = sweep.repack(&mut roster, garbage.sparse).await?;
+            let written = sweep.repack(&mut roster, garbage.sparse).await;
+            if written.is_err() {
+                self.record_findings(&index, transfer).await;
+            }
+            let written = written?;
 
             let mut left: Vec<IndexedPack> = index.sound_packs().chain(written).collect();
             left.retain(|pack| !gone.contains(&format!("{PACKS}/{}", pack.name)));
@@ -94,30 +115,65 @@ impl Repository {
         .await
     }
 
-    async fn mark(&self, kept: &[String], condemned: &BTreeSet<String>) -> Result<(Index, Marks)> {
-        let index = Index::load_beside(self, condemned).await?;
-        let mut checker = Checker::new(self, &index, false).await?;
-        let mut layers = BTreeSet::new();
-        let mut latest = BTreeMap::new();
-        let mut backups = Vec::new();
-        for id in kept {
-            let manifest = self.manifest(id).await?;
-            if let Some(fault) = checker.check(&manifest).await?.first() {
-                return Err(kept_is_damaged(id, fault));
-            }
+    /// The index, in which the best copy of each chunk that has several was read. The others are about to be deleted.
+    async fn load_proven(&self, condemned: &BTreeSet<String>, transfer: &Transfer) -> Result<Index> {
+        let mut condition = self.condition().await?;
+        let mut index = Index::load_beside(self, condemned, &condition).await?;
 
-            latest.insert(manifest.backup(id)?.cluster.site, id.clone());
-            let pages = manifest.parts.into_iter().flat_map(|part| part.pages);
-            layers.extend(pages.flat_map(|page| page.layers).map(|layer| layer.name));
-            backups.push(Made { id: id.clone(), manifest: Ok(Manifest { parts: Vec::new(), ..manifest }) });
+        let copies = index.entries.chunk_by(|one, next| one.chunk == next.chunk);
+        let repeated: Vec<(ChunkId, u32)> =
+            copies.filter(|copies| copies.len() > 1).map(|copies| (copies[0].chunk, copies[0].stored_bytes)).collect();
+        for batch in batches(&repeated) {
+            index.read(self, &Vec::from_iter(batch.into_iter().map(|(chunk, _)| chunk)), transfer).await?;
         }
 
-        let marks = Marks { layers, chunks: checker.is_used, latest, backups };
-        Ok((index, marks))
+        if condition.add_findings(&index) {
+            self.record_findings(&index, transfer).await;
+            index.distrust(&condition);
+        }
+        Ok(index)
+    }
+
+    /// Selects the backups to keep, and marks what they need. One that turns out to lack data displaces no other.
+    async fn mark_kept(&self, history: &History, retention: &Retention, index: &Index) -> Result<(Pruned, Marks)> {
+        let mut checker = Checker::new(self, index, false).await?;
+        let mut layers = BTreeSet::new();
+        let mut incomplete = BTreeSet::new();
+        let mut marked = BTreeMap::new();
+
+        let pruned = loop {
+            let pruned = select(history, retention, &incomplete)?;
+            let Some(id) = pruned.kept.iter().rfind(|id| !marked.contains_key(*id)).cloned() else { break pruned };
+
+            let manifest = self.manifest(&id).await?;
+            let flaws = checker.check(&manifest).await?;
+            if let Some(fault) = &flaws.unrecorded {
+                return Err(kept_is_damaged(&id, fault));
+            } else if !flaws.losses.is_empty() {
+                incomplete.insert(id.clone());
+            }
+
+            for layer in manifest.parts.into_iter().flat_map(|part| part.pages).flat_map(|page| page.layers) {
+                layers.extend([spare_name(&layer.name), layer.name]);
+            }
+            layers.insert(id.clone());
+            marked.insert(id, Manifest { parts: Vec::new(), ..manifest });
+        };
+
+        let mut latest = BTreeMap::new();
+        let mut backups = Vec::new();
+        for (id, manifest) in pruned.kept.iter().filter_map(|id| marked.remove_entry(id)) {
+            latest.insert(manifest.backup(&id)?.cluster.site, id.clone());
+            backups.push(Made { id, manifest: Ok(manifest) });
+        }
+
+        // An inventory would say that it has all its chunks.
+        latest.retain(|_, id| !incomplete.contains(id));
+        Ok((pruned, Marks { layers, chunks: checker.is_used, latest, backups }))
     }
 }
 
-fn select(history: History, retention: &Retention) -> Result<Pruned> {
+fn select(history: &History, retention: &Retention, incomplete: &BTreeSet<String>) -> Result<Pruned> {
     let mut pruned = Pruned::default();
     for id in &retention.remove {
         pruned.removed.push(history.resolve(id)?);
@@ -125,13 +181,17 @@ fn select(history: History, retention: &Retention) -> Result<Pruned> {
 
     let mut ids = Vec::new();
     let mut backups = Vec::new();
-    for made in history.0.into_iter().filter(|made| !pruned.removed.contains(&made.id)) {
-        let id = made.id.clone();
-        let is_doubted = made.manifest.as_ref().is_ok_and(|manifest| manifest.is_time_doubted);
-        let branch = made.manifest.as_ref().map_or(Branch::default(), |it| Branch { term: it.term, skip: it.skip });
-        let backup = made.backup().map_err(|fault| kept_is_damaged(&id, &fault))?;
-        backups.push(Dated { site: backup.cluster.site, branch, time: backup.time, is_doubted });
-        ids.push(id);
+    for Made { id, manifest } in history.0.iter().filter(|made| !pruned.removed.contains(&made.id)) {
+        let manifest = manifest.as_ref().map_err(|fault| kept_is_damaged(id, fault))?;
+        let backup = manifest.backup(id).map_err(|fault| kept_is_damaged(id, &fault))?;
+        backups.push(Dated {
+            site: backup.cluster.site,
+            branch: Branch { term: manifest.term, skip: manifest.skip },
+            time: backup.time,
+            is_doubted: manifest.is_time_doubted,
+            is_incomplete: manifest.unread_chunks > 0 || incomplete.contains(id),
+        });
+        ids.push(id.clone());
     }
 
     let kept = retention.select(&backups);
@@ -144,7 +204,7 @@ fn select(history: History, retention: &Retention) -> Result<Pruned> {
     Ok(pruned)
 }
 
-fn kept_is_damaged(id: &str, fault: &Error) -> Error {
+fn kept_is_damaged(id: &str, fault: &dyn std::fmt::Display) -> Error {
     Error::Invalid(format!(
         "backup {id} cannot be restored, so nothing was removed: {fault}. To give it up, add --remove {id}"
     ))
@@ -152,6 +212,7 @@ fn kept_is_damaged(id: &str, fault: &Error) -> Error {
 
 /// What the kept backups need.
 struct Marks {
+    /// Names in `pages/`: layers, their spares, and those of manifests.
     layers: BTreeSet<String>,
     /// For each entry of the index.
     chunks: Vec<bool>,
@@ -160,8 +221,8 @@ struct Marks {
     backups: Vec<Made>,
 }
 
-/// A pack, and its entries that are in use.
-type Sparse<'a> = (&'a Pack, Vec<Entry>);
+/// A pack, and the positions of its entries that are in use.
+type Sparse<'a> = (&'a Pack, Vec<usize>);
 
 /// What the kept backups do not need.
 struct Garbage<'a> {
@@ -189,13 +250,17 @@ impl<'a> Garbage<'a> {
         }
 
         for (pack, positions) in index.packs.iter().zip(index.by_pack()) {
-            let used: Vec<Entry> =
-                positions.into_iter().filter(|at| marks.chunks[*at]).map(|at| index.entries[at]).collect();
-            let waste = pack.bytes - size_of(&used);
+            let has_damage = positions.iter().any(|at| index.entries[*at].is_damaged);
+            let used: Vec<usize> = positions.into_iter().filter(|at| marks.chunks[*at]).collect();
+            let waste = pack.bytes - size_of(index, &used);
+
             objects.remove(&pack.object());
             if used.is_empty() {
                 objects.insert(pack.object());
-            } else if waste >= pack.bytes / WASTE_DIVISOR && waste > 0 || pack.has_lost_index() {
+            } else if pack.check().is_err() || used.iter().any(|at| index.entries[*at].is_damaged) {
+                // It stays as it is, so that a copy of it can be put back.
+                continue;
+            } else if waste >= pack.bytes / WASTE_DIVISOR && waste > 0 || pack.has_lost_index() || has_damage {
                 sparse.push((pack, used));
             } else {
                 continue;
@@ -206,12 +271,13 @@ impl<'a> Garbage<'a> {
     }
 }
 
-fn size_of(entries: &[Entry]) -> u64 {
-    entries.iter().map(|entry| u64::from(entry.stored_bytes)).sum()
+fn size_of(index: &Index, positions: &[usize]) -> u64 {
+    positions.iter().map(|at| u64::from(index.entries[*at].stored_bytes)).sum()
 }
 
 struct Sweep<'a> {
     repository: &'a Repository,
+    index: &'a Index,
     lock: &'a Lock,
     transfer: &'a Transfer,
 }
@@ -223,12 +289,16 @@ impl Sweep<'_> {
             return Ok(());
         }
 
+        let spares: BTreeSet<String> = ids.iter().map(|id| spare_of(&format!("{BACKUPS}/{id}"))).collect();
+        let objects = &(objects | &spares);
         roster.condemned.extend(objects.iter().cloned());
         self.announce(roster).await?;
 
         // An id stays until its manifest is gone, or the next prune could overlook that backup and delete its data.
         for id in ids {
-            self.delete(&format!("{BACKUPS}/{id}")).await?;
+            let manifest = format!("{BACKUPS}/{id}");
+            self.delete(&spare_of(&manifest)).await?;
+            self.delete(&manifest).await?;
             roster.ids.remove(id);
         }
         // Another prune may end the block without knowing what is condemned. From here on it finds the same garbage.
@@ -251,7 +321,7 @@ impl Sweep<'_> {
 
     /// A pack is condemned only once its chunks have another copy. Returns the new packs.
     async fn repack(&self, roster: &mut Roster, mut sparse: Vec<Sparse<'_>>) -> Result<Vec<IndexedPack>> {
-        self.transfer.expect(sparse.iter().map(|(_, used)| size_of(used)).sum());
+        self.transfer.expect(sparse.iter().map(|(_, used)| size_of(self.index, used)).sum());
         sparse.sort_by_key(|(pack, _)| Reverse(pack.bytes));
 
         let mut written = Vec::new();
@@ -260,7 +330,7 @@ impl Sweep<'_> {
             // Each batch costs an entry, so they grow with the space that has been freed.
             let end = sparse.len().min(done + REPACKED_AT_ONCE + done / WASTE_DIVISOR as usize);
             let some = &sparse[done..end];
-            let chunks = futures::stream::iter(some).then(|(pack, used)| self.read_sealed(pack.object(), used));
+            let chunks = futures::stream::iter(some).then(|(_, used)| self.read_sealed(used));
             written.extend(self.repository.write_packs(chunks, self.transfer).await?);
 
             let objects: BTreeSet<String> = some.iter().map(|(pack, _)| pack.object()).collect();
@@ -314,15 +384,16 @@ impl Sweep<'_> {
     }
 
     async fn delete(&self, object: &str) -> Result<()> {
-        self.lock.check()?;
+        self.lock.check().await?;
         self.repository.store.delete(object).await
     }
 
-    async fn read_sealed(&self, object: String, entries: &[Entry]) -> Result<Vec<crate::pack::Sealed>> {
-        let ranges: Vec<_> = entries.iter().map(Entry::range).collect();
-        let sealed = self.repository.store.get_ranges(&object, &ranges).await?;
-        self.transfer.advance(size_of(entries));
-        Ok(entries.iter().map(|entry| entry.chunk).zip(sealed).collect())
+    /// The chunks are authenticated, or a pass of verification could miss the damage in a new pack.
+    async fn read_sealed(&self, positions: &[usize]) -> Result<Vec<Sealed>> {
+        let sealed =
+            self.index.read_entries(self.repository, positions.to_vec(), Form::Sealed, &Transfer::default()).await?;
+        self.transfer.advance(size_of(self.index, positions));
+        positions.iter().zip(sealed).map(|(at, sealed)| Ok((self.index.entries[*at].chunk, sealed?))).collect()
     }
 }
 
@@ -341,7 +412,8 @@ mod tests {
         let backups = [("early", 0, 0), ("fenced", 0, 0), ("back", 2, 0), ("late", 2, 0), ("reverted", 2, 7)];
         let history = History(backups.map(made).into());
 
-        let pruned = select(history, &Retention { daily: 7, weekly: 8, ..Retention::default() }).unwrap();
+        let pruned =
+            select(&history, &Retention { daily: 7, weekly: 8, ..Retention::default() }, &BTreeSet::new()).unwrap();
         assert_eq!(pruned.kept, ["fenced", "late", "reverted"]);
     }
 }

@@ -1,16 +1,21 @@
 //! A repository: its key, its sealed objects and its backups.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
+use bytes::Bytes;
 use prost::Message;
+use weft_core::ids::ChunkId;
 use weft_core::image::Description;
+use weft_core::site::Volume;
 use weft_core::time::Timestamp;
 
 use crate::error::{Error, Result, damage};
-use crate::format::{BACKUPS, CONFIG, Config, FORMAT, Manifest, PACKS, Page};
+use crate::format::{BACKUPS, CONFIG, Config, FORMAT, Manifest, PACKS, PackedChunk, Page};
 use crate::history::History;
 use crate::key::Key;
 use crate::seal::{Sealer, hex, random, unhex};
+use crate::spare::spare_of;
 use crate::store::Store;
 use crate::transfer::{Transfer, compute};
 
@@ -40,12 +45,28 @@ pub struct Backup {
     pub bytes: u64,
     /// What it added to the repository, once compressed.
     pub added_bytes: u64,
+    /// How many chunks the cluster could not read; a volume without records counts as one. The backup is incomplete
+    /// unless this is 0.
+    pub unread_chunks: u64,
 }
 
 impl Manifest {
     /// The pages of a space.
     pub(crate) fn pages(&self, space: weft_core::ids::SpaceId) -> &[Page] {
         self.parts.iter().find(|part| part.space == space.0).map_or(&[], |part| &part.pages)
+    }
+
+    /// Those that the cluster had lost with their metadata group.
+    pub(crate) fn volumes_without_records(&self) -> Result<Vec<Volume>> {
+        let stored: BTreeSet<u64> =
+            self.parts.iter().filter(|part| !part.pages.is_empty()).map(|part| part.space).collect();
+        let mut volumes = self.backup("")?.cluster.volumes;
+        volumes.retain(|volume| volume.is_live() && !stored.contains(&volume.space.0));
+        Ok(volumes)
+    }
+
+    pub(crate) fn unread_chunks(&self) -> BTreeSet<ChunkId> {
+        self.parts.iter().flat_map(|part| &part.unread).map(PackedChunk::chunk).collect()
     }
 
     pub(crate) fn backup(&self, id: &str) -> Result<Backup> {
@@ -56,6 +77,7 @@ impl Manifest {
             cluster: Description::decode(&self.cluster).map_err(newer)?,
             bytes: self.bytes,
             added_bytes: self.added_bytes,
+            unread_chunks: self.unread_chunks,
         })
     }
 }
@@ -67,7 +89,7 @@ impl Repository {
     /// There is one, or what is left of one.
     pub async fn check_absent(store: &Store) -> Result<()> {
         let location = store.location();
-        if damage(store.get(CONFIG).await)?.is_ok() {
+        if damage(store.either(CONFIG, |copy| async move { store.get(&copy).await }).await)?.is_ok() {
             return Err(Error::Invalid(format!("there is a repository at {location} already")));
         }
         if !store.list(BACKUPS).await?.is_empty() || !store.list(PACKS).await?.is_empty() {
@@ -99,10 +121,16 @@ impl Repository {
         };
         config.checksum = config.sum();
 
-        let text = serde_json::to_vec_pretty(&config).expect("it has only strings and numbers");
-        if !store.put_new(CONFIG, text.into()).await? {
+        let text = Bytes::from(serde_json::to_vec_pretty(&config).expect("it has only strings and numbers"));
+        // The store may lack conditional writes, or the reply may have been lost. What it has decides.
+        if store.put_new(CONFIG, text.clone()).await.is_err() && damage(store.get(CONFIG).await)?.is_err() {
+            store.put(CONFIG, vec![text.clone()]).await?;
+        }
+        if store.get(CONFIG).await? != text {
             return Err(Error::Invalid(format!("there is a repository at {} already", store.location())));
         }
+
+        store.put(&spare_of(CONFIG), vec![text]).await?;
         Ok(Repository { store, sealer: Sealer::new(*own_key) })
     }
 
@@ -111,13 +139,22 @@ impl Repository {
     /// # Errors
     /// There is none, or the key is wrong.
     pub async fn open(store: Store, key: &Key) -> Result<Repository> {
-        let text = match store.get(CONFIG).await {
+        let objects = &store;
+        let config = match store.either(CONFIG, |copy| async move { Config::parse(&objects.get(&copy).await?) }).await {
             Err(Error::Missing(_)) if store.list(BACKUPS).await.map_or(true, |all| all.is_empty()) => {
                 return Err(Error::NoRepository(store.location().into()));
             }
-            text => text?,
+            config => config?,
         };
-        Ok(Repository { sealer: unlock(&text, key)?, store })
+        Ok(Repository { sealer: unlock(&config, key)?, store })
+    }
+
+    /// Fails if the whole repository has gone, as when its disk is unmounted. Objects are then not lost.
+    pub(crate) async fn require_present(&self) -> Result<()> {
+        if self.store.works().await || !self.store.list(BACKUPS).await?.is_empty() {
+            return Ok(());
+        }
+        Err(Error::NoRepository(self.store.location().into()))
     }
 
     /// The ids of all backups, oldest first.
@@ -133,12 +170,12 @@ impl Repository {
     /// # Errors
     /// The store cannot be read.
     pub async fn list(&self) -> Result<Vec<(String, Result<Backup>)>> {
-        let mut all: Vec<_> =
-            History::load(self).await?.whole()?.0.into_iter().map(|made| (made.id.clone(), made.backup())).collect();
-
-        // A prune has removed it meanwhile.
-        all.retain(|(_, backup)| !matches!(backup, Err(Error::Missing(_))));
-        Ok(all)
+        let mut history = History::load(self).await?;
+        // A prune may have removed it meanwhile.
+        if history.0.iter().any(|made| matches!(made.manifest, Err(Error::Missing(_)))) {
+            history = History::load(self).await?;
+        }
+        Ok(history.whole()?.0.into_iter().map(|made| (made.id.clone(), made.backup())).collect())
     }
 
     /// The backup of an id, of the start of just one id, or `latest`.
@@ -151,26 +188,34 @@ impl Repository {
     }
 
     pub(crate) async fn resolve(&self, wanted: &str) -> Result<String> {
-        History::load_for(self, wanted).await?.resolve(wanted)
+        History::load_for(self, wanted, &Transfer::default()).await?.resolve(wanted)
     }
 
     pub(crate) async fn manifest(&self, id: &str) -> Result<Manifest> {
-        self.read(&format!("{BACKUPS}/{id}")).await
+        self.read_either(&format!("{BACKUPS}/{id}")).await
     }
 
     pub(crate) async fn read<T: Message + Default + 'static>(&self, name: &str) -> Result<T> {
-        let sealed = self.store.get(name).await?;
+        self.read_as(name.into(), name).await
+    }
+
+    /// Reads an object that is sealed under `label`.
+    pub(crate) async fn read_as<T: Message + Default + 'static>(&self, name: String, label: &str) -> Result<T> {
+        let sealed = self.store.get_or_damaged(&name).await?;
         let sealer = self.sealer.clone();
-        let label = name.to_string();
-        compute(move || T::decode(sealer.open(&label, sealed)?).ok()).await.ok_or_else(|| Error::Damaged(name.into()))
+        let label = label.to_string();
+        compute(move || T::decode(sealer.open(&label, sealed)?).ok()).await.ok_or(Error::Damaged(name))
+    }
+
+    pub(crate) async fn seal(&self, label: &str, message: impl Message + 'static) -> Bytes {
+        let sealer = self.sealer.clone();
+        let label = label.to_string();
+        compute(move || sealer.seal(&label, &message.encode_to_vec())).await
     }
 
     /// Returns the object's size.
     pub(crate) async fn write(&self, name: &str, message: impl Message + 'static, transfer: &Transfer) -> Result<u64> {
-        let sealer = self.sealer.clone();
-        let label = name.to_string();
-        let sealed = compute(move || sealer.seal(&label, &message.encode_to_vec())).await;
-
+        let sealed = self.seal(name, message).await;
         let bytes = sealed.len() as u64;
         transfer.pace(bytes).await;
         self.store.put(name, vec![sealed]).await.map(|()| bytes)
@@ -190,16 +235,9 @@ pub(crate) fn new_id(time: Timestamp) -> String {
     format!("{year:04}{month:02}{day:02}-{clock}-{:03x}{}", time.nanos / 1_000_000, &hex(&random::<3>())[1..])
 }
 
-fn unlock(text: &[u8], key: &Key) -> Result<Sealer> {
+fn unlock(config: &Config, key: &Key) -> Result<Sealer> {
     let damaged = || Error::Damaged(CONFIG.into());
-    let value: serde_json::Value = serde_json::from_slice(text).map_err(|_| damaged())?;
-    if let Some(format) = value["format"].as_u64().filter(|format| *format > u64::from(FORMAT)) {
-        return Err(Error::Invalid(format!("the repository has format {format}, which needs a newer weft")));
-    }
-
-    let config: Config = serde_json::from_value(value).map_err(|_| damaged())?;
-    let is_intact = config.checksum == config.sum() && config.rounds <= MAX_KEY_ROUNDS;
-    let rounds = NonZeroU32::new(config.rounds).filter(|_| is_intact).ok_or_else(damaged)?;
+    let rounds = NonZeroU32::new(config.rounds).filter(|rounds| rounds.get() <= MAX_KEY_ROUNDS).ok_or_else(damaged)?;
     let (salt, sealed) = unhex(&config.salt).zip(unhex(&config.key)).ok_or_else(damaged)?;
 
     let own_key = Sealer::from_key(key, &salt, rounds).open(CONFIG, sealed.into()).ok_or(Error::WrongKey)?;
@@ -216,7 +254,11 @@ pub(crate) mod tests {
         Repository { store: Store::in_memory(), sealer: Sealer::new([7; 32]) }
     }
 
-    fn config() -> Vec<u8> {
+    fn unlock(text: &[u8], key: &Key) -> Result<Sealer> {
+        super::unlock(&Config::parse(text)?, key)
+    }
+
+    pub(crate) fn config() -> Vec<u8> {
         let key = hex(&Sealer::from_key(&Key::parse(b"right"), &[1], NonZeroU32::MIN).seal(CONFIG, &[7; 32]));
         let mut config = Config { format: FORMAT, salt: "01".into(), rounds: 1, key, checksum: String::new() };
         config.checksum = config.sum();

@@ -31,6 +31,8 @@ pub(crate) struct Dated {
     pub(crate) time: Timestamp,
     /// Whether the clock may have been ahead.
     pub(crate) is_doubted: bool,
+    /// Whether it lacks data.
+    pub(crate) is_incomplete: bool,
 }
 
 /// A stretch of a cluster's history. A later one may lack changes of an earlier one, which a fail back or a start from
@@ -48,7 +50,7 @@ impl Retention {
     }
 
     /// The positions of the backups to keep, which are given in the order in which they were made. One whose time may be
-    /// wrong is kept like any other, but takes no other's period.
+    /// wrong, or that is incomplete, is kept like any other, but displaces none.
     pub(crate) fn select(&self, backups: &[Dated]) -> BTreeSet<usize> {
         if !self.has_rules() {
             return (0..backups.len()).collect();
@@ -61,8 +63,12 @@ impl Retention {
         };
         let in_order: Vec<(usize, Dated)> = all.iter().copied().filter(is_in_order).collect();
 
-        let mut kept = self.select_among(&all);
-        kept.extend(Retention { last: 0, ..self.clone() }.select_among(&in_order));
+        let mut kept = BTreeSet::new();
+        for (rules, mut some) in [(self.clone(), all), (Retention { last: 0, ..self.clone() }, in_order)] {
+            kept.extend(rules.select_among(&some));
+            some.retain(|(_, one)| !one.is_incomplete);
+            kept.extend(rules.select_among(&some));
+        }
         kept
     }
 
@@ -96,11 +102,19 @@ mod tests {
 
     /// 28 December 2026, a Monday.
     const MONDAY: i64 = 20_815;
+    /// The hour of the backups that lack data.
+    const INCOMPLETE: i64 = 13;
 
     fn kept(retention: &Retention, backups: &[(u32, i64, i64)]) -> Vec<usize> {
         let at = |(site, day, hour): &(u32, i64, i64)| {
             let time = Timestamp { secs: (MONDAY + day) * 86_400 + hour * 3600, nanos: 0 };
-            Dated { site: SiteId(*site), branch: Branch::default(), time, is_doubted: false }
+            Dated {
+                site: SiteId(*site),
+                branch: Branch::default(),
+                time,
+                is_doubted: false,
+                is_incomplete: *hour == INCOMPLETE,
+            }
         };
         retention.select(&backups.iter().map(at).collect::<Vec<_>>()).into_iter().collect()
     }
@@ -121,6 +135,13 @@ mod tests {
         assert_eq!(kept(&daily, &backups[..4]), [0, 1, 2, 3]);
         assert_eq!(kept(&daily, &backups), [3, 4, 5]);
         assert_eq!(kept(&Retention { last: 1, ..Retention::default() }, &backups[..4]), [3]);
+    }
+
+    #[test]
+    fn incomplete_backups_displace_no_complete_one() {
+        let backups = [(1, 0, 0), (1, 1, 0), (1, 1, INCOMPLETE), (1, 2, INCOMPLETE), (1, 3, INCOMPLETE)];
+        assert_eq!(kept(&Retention { last: 1, ..Retention::default() }, &backups), [1, 4]);
+        assert_eq!(kept(&Retention { daily: 2, ..Retention::default() }, &backups), [0, 1, 3, 4]);
     }
 
     #[test]

@@ -86,8 +86,8 @@ impl Roster {
             return Ok(());
         }
         Err(Error::Invalid(format!(
-            "{} is damaged, so the latest backup is unknown: make a backup, or delete that object to rely on the \
-             store's listing",
+            "{} is damaged, so the latest backup is unknown: make a backup. To rely on the store's listing, delete \
+             that object, or restore with --skip-damaged",
             object(self.last)
         )))
     }

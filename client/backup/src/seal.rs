@@ -69,6 +69,12 @@ impl Sealer {
         }
     }
 
+    /// Identifies the key, and reveals nothing of it.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        let tag = ring::hmac::sign(&ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &*self.0), b"fingerprint");
+        xxhash_rust::xxh3::xxh3_64(tag.as_ref())
+    }
+
     fn cipher(&self, salt: &[u8]) -> LessSafeKey {
         let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(&*self.0);
         LessSafeKey::new(UnboundKey::from(secret.expand(&[INFO], &AES_256_GCM).expect("HKDF yields 32 bytes")))

@@ -1,25 +1,35 @@
 //! Where a repository is: named objects in a directory or a bucket.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use futures::TryStreamExt;
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutPayload};
+use parking_lot::Mutex;
 
-use crate::cloud::{self, Access};
+use crate::cloud::{self, Access, Link};
 use crate::error::{Error, Result};
+use crate::format::CONFIG;
 use crate::transfer::compute;
 
 /// Files that are looked up in one blocking call.
 const LISTED_FILES: usize = 1024;
+/// A sample is taken from this many objects, which is one page of a listing.
+const SAMPLED_OBJECTS: usize = 1000;
+const SAMPLES: usize = 3;
+/// Lifecycle rules leave smaller objects where they are.
+const MIN_ARCHIVED_BYTES: u64 = 128 << 10;
+/// How often an upload is signed again.
+const SIGNATURES: u32 = 4;
 
 /// The location of a repository.
 #[derive(Clone)]
@@ -27,6 +37,17 @@ pub struct Store {
     objects: Arc<dyn ObjectStore>,
     location: String,
     dir: Option<PathBuf>,
+    /// Set for a bucket.
+    remote: Option<Arc<Remote>>,
+    /// The layers of which neither copy could be read.
+    pub(crate) lost_layers: Arc<Mutex<BTreeSet<String>>>,
+}
+
+struct Remote {
+    link: Arc<Link>,
+    checksummed: Option<Arc<dyn ObjectStore>>,
+    /// Whether the bucket has refused an upload without a checksum.
+    needs_checksum: AtomicBool,
 }
 
 /// What a listing says of an object.
@@ -56,7 +77,13 @@ impl Store {
         };
 
         let files = LocalFileSystem::new_with_prefix(&dir).map_err(|error| Error::Invalid(error.to_string()))?;
-        Ok(Store { objects: Arc::new(files.with_fsync(true)), location: location.into(), dir: Some(dir) })
+        Ok(Store {
+            objects: Arc::new(files.with_fsync(true)),
+            location: location.into(),
+            dir: Some(dir),
+            remote: None,
+            lost_layers: Arc::default(),
+        })
     }
 
     /// As [`Store::open`], but makes the directory.
@@ -86,9 +113,17 @@ impl Store {
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         let prefix = Path::parse(prefix).ok().filter(|_| !bucket.is_empty()).ok_or_else(invalid)?;
 
-        let scheme = scheme.to_ascii_lowercase();
-        let objects = cloud::connect(&scheme, &format!("{scheme}://{bucket}"), access)?;
-        Ok(Store { objects: Arc::new(PrefixStore::new(objects, prefix)), location: location.into(), dir: None })
+        let bucket = cloud::connect(&format!("{}://{bucket}", scheme.to_ascii_lowercase()), access)?;
+        let below = |objects| Arc::new(PrefixStore::new(objects, prefix.clone())) as Arc<dyn ObjectStore>;
+        let checksummed = bucket.checksummed.map(below);
+        let remote = Arc::new(Remote { link: bucket.link, checksummed, needs_checksum: AtomicBool::new(false) });
+        Ok(Store {
+            objects: below(bucket.objects),
+            location: location.into(),
+            dir: None,
+            remote: Some(remote),
+            lost_layers: Arc::default(),
+        })
     }
 
     #[cfg(test)]
@@ -98,7 +133,7 @@ impl Store {
 
     #[cfg(test)]
     pub(crate) fn over(objects: Arc<dyn ObjectStore>) -> Store {
-        Store { objects, location: "memory".into(), dir: None }
+        Store { objects, location: "memory".into(), dir: None, remote: None, lost_layers: Arc::default() }
     }
 
     /// As it was given.
@@ -106,9 +141,25 @@ impl Store {
         &self.location
     }
 
+    /// The same from any working directory.
+    pub(crate) fn absolute_location(&self) -> String {
+        self.dir.as_ref().map_or_else(|| self.location.clone(), |dir| dir.to_string_lossy().into_owned())
+    }
+
+    pub(crate) fn is_directory(&self) -> bool {
+        self.dir.is_some()
+    }
+
+    pub(crate) fn is_throttled(&self) -> bool {
+        self.remote.as_ref().is_some_and(|remote| remote.link.is_throttled())
+    }
+
     fn failed(&self, verb: &'static str, name: &str, error: object_store::Error) -> Error {
         if matches!(error, object_store::Error::NotFound { .. }) && verb == "read" {
             return Error::Missing(name.into());
+        }
+        if has_code(&error, &["InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"]) && verb == "read" {
+            return Error::Archived(name.into());
         }
 
         // The outer messages repeat the URL, and the innermost one may not say what failed.
@@ -121,6 +172,55 @@ impl Store {
     pub(crate) async fn get(&self, name: &str) -> Result<Bytes> {
         let get = async { self.objects.get(&name.into()).await?.bytes().await };
         get.await.map_err(|error| self.failed("read", name, error))
+    }
+
+    /// As [`Store::get`], but a file that a working directory twice fails to read, as with a bad sector, counts as damaged.
+    pub(crate) async fn get_or_damaged(&self, name: &str) -> Result<Bytes> {
+        match self.get(name).await {
+            Err(Error::Store { .. }) if self.may_be_bad(name).await => {
+                self.get(name).await.map_err(|_| Error::Damaged(name.into()))
+            }
+            result => result,
+        }
+    }
+
+    /// Whether the failure to read a file may lie in that file: the directory works, and access is not denied.
+    pub(crate) async fn may_be_bad(&self, name: &str) -> bool {
+        let Some(path) = self.dir.as_ref().map(|dir| dir.join(name)) else { return false };
+        let opened = compute(move || std::fs::File::open(path)).await;
+        !opened.is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied) && self.works().await
+    }
+
+    /// Whether the configuration can be read.
+    pub(crate) async fn works(&self) -> bool {
+        self.either(CONFIG, |copy| async move { self.get(&copy).await }).await.is_ok()
+    }
+
+    /// Reads an object's first byte, which also shows whether it is archived.
+    pub(crate) async fn probe(&self, name: &str) -> Result<()> {
+        match self.objects.get_range(&name.into(), 0..1).await {
+            Ok(_) => Ok(()),
+            Err(error) => match self.failed("read", name, error) {
+                // An empty object has no first byte.
+                Error::Store { .. } if matches!(self.size(name).await, Ok(0)) => Err(Error::Damaged(name.into())),
+                error => Err(error),
+            },
+        }
+    }
+
+    /// The names of a few objects that a lifecycle rule would archive first; none unless the store is a bucket. Names
+    /// are random, so the start of a listing is a sample of all.
+    pub(crate) async fn sample(&self, dir: &str) -> Result<Vec<String>> {
+        if self.remote.is_none() {
+            return Ok(Vec::new());
+        }
+
+        let listed = self.objects.list(Some(&dir.into())).take(SAMPLED_OBJECTS).try_collect().await;
+        let mut listed: Vec<_> = listed.map_err(|error| self.failed("list", dir, error))?;
+        listed.sort_by_key(|object| (object.size < MIN_ARCHIVED_BYTES, object.last_modified));
+
+        let names = listed.iter().filter_map(|object| object.location.filename()).filter(|name| is_ours(name));
+        Ok(names.take(SAMPLES).map(String::from).collect())
     }
 
     /// Fails with `Missing` unless the object exists.
@@ -156,16 +256,43 @@ impl Store {
 
     /// The object appears whole and durable, or not at all.
     pub(crate) async fn put(&self, name: &str, parts: Vec<Bytes>) -> Result<()> {
-        let put = self.objects.put(&name.into(), PutPayload::from_iter(parts)).await;
-        put.map(drop).map_err(|error| self.failed("write", name, error))
+        let put = self.upload(name, PutPayload::from_iter(parts), PutMode::Overwrite).await;
+        put.map_err(|error| self.failed("write", name, error))
     }
 
     /// Returns `false` if the object exists.
     pub(crate) async fn put_new(&self, name: &str, data: Bytes) -> Result<bool> {
-        match self.objects.put_opts(&name.into(), data.into(), PutMode::Create.into()).await {
-            Ok(_) => Ok(true),
+        match self.upload(name, data.into(), PutMode::Create).await {
+            Ok(()) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
             Err(error) => Err(self.failed("write", name, error)),
+        }
+    }
+
+    async fn upload(&self, name: &str, data: PutPayload, mode: PutMode) -> object_store::Result<()> {
+        let remote = self.remote.as_deref();
+        let checksummed = remote.and_then(|remote| remote.checksummed.as_ref());
+        let mut has_checksum = remote.is_some_and(|remote| remote.needs_checksum.load(Ordering::Relaxed));
+        let mut signatures = 1;
+        loop {
+            let objects = checksummed.filter(|_| has_checksum).unwrap_or(&self.objects);
+            match objects.put_opts(&name.into(), data.clone(), mode.clone().into()).await {
+                // A repetition on a slow link may outlast its signature.
+                Err(error)
+                    if signatures < SIGNATURES
+                        && has_code(&error, &["RequestTimeTooSkewed", "AuthenticationFailed"]) =>
+                {
+                    signatures += 1;
+                }
+                Err(error) if !has_checksum && has_code(&error, &["InvalidRequest", "MissingContentMD5"]) => {
+                    has_checksum = true;
+                }
+                Err(error) => return Err(error),
+                Ok(_) => {
+                    remote.inspect(|remote| remote.needs_checksum.store(has_checksum, Ordering::Relaxed));
+                    return Ok(());
+                }
+            }
         }
     }
 
@@ -258,14 +385,23 @@ fn is_ours(name: &str) -> bool {
     name.len() >= 24 && name.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
 }
 
+/// The text of an element in the XML of an HTTP store's error.
+fn element<'a>(error: &'a str, name: &str) -> Option<&'a str> {
+    Some(error.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
+}
+
+fn has_code(error: &object_store::Error, codes: &[&str]) -> bool {
+    element(&error.to_string(), "Code").is_some_and(|code| codes.contains(&code))
+}
+
 /// The part of an HTTP store's error that a user can act on. It has no timings, so it is the same each time.
 fn concise(outer: &str, innermost: &str) -> String {
-    let tag = |name: &str| Some(outer.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
     let url = outer.split(' ').find(|word| word.starts_with("http") && word.contains("://"));
     let server = url.and_then(|url| url.split('/').nth(2));
 
-    match tag("Code").zip(tag("Message")) {
-        Some((code, message)) => format!("{code}: {message}"),
+    match element(outer, "Code").zip(element(outer, "Message")) {
+        // Azure adds lines with the id and the time of the request.
+        Some((code, message)) => format!("{code}: {}", message.lines().next().unwrap_or_default()),
         None if server.is_some() && !innermost.contains("://") => {
             format!("{}: {innermost}", server.unwrap_or_default())
         }

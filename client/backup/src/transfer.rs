@@ -1,10 +1,14 @@
 //! The progress and the rate limit of a command.
 
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use crate::error::{Error, Result};
 
 /// Is told how a command gets on.
 pub trait Progress: Send + Sync {
@@ -24,6 +28,8 @@ pub struct Transfer {
     /// When all bytes so far are paid for: a leaky bucket.
     free_at: Mutex<Option<Instant>>,
     pub(crate) skips_unreadable: bool,
+    pub(crate) skips_damaged: bool,
+    damaged: Mutex<BTreeSet<PathBuf>>,
 }
 
 impl Transfer {
@@ -43,6 +49,22 @@ impl Transfer {
     #[must_use]
     pub fn skipping_unreadable(self, skips_unreadable: bool) -> Transfer {
         Transfer { skips_unreadable, ..self }
+    }
+
+    /// Whether a restore or a `get` goes on without the files whose data is damaged.
+    #[must_use]
+    pub fn skipping_damaged(self, skips_damaged: bool) -> Transfer {
+        Transfer { skips_damaged, ..self }
+    }
+
+    /// The files that commands have found to lack data, also if they then failed. A directory stands for all that may
+    /// be below it. The paths are those that [`crate::Repository::get`] takes.
+    pub fn damaged_paths(&self) -> Vec<PathBuf> {
+        self.damaged.lock().iter().cloned().collect()
+    }
+
+    pub(crate) fn add_damaged(&self, paths: impl IntoIterator<Item = PathBuf>) {
+        self.damaged.lock().extend(paths);
     }
 
     pub(crate) fn bytes_per_s(&self) -> Option<u64> {
@@ -75,5 +97,23 @@ impl Transfer {
 
 /// Runs work that takes the processor for a while on another thread.
 pub(crate) async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => result,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down.
+        Err(_) => std::future::pending().await,
+    }
+}
+
+/// Waits on a thread of [`compute`]. It ends with the runtime, whose timers would then panic.
+pub(crate) fn wait<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::runtime::Handle::current().block_on(async {
+        let mut sentinel = tokio::task::JoinSet::new();
+        sentinel.spawn(std::future::pending::<()>());
+        tokio::select! {
+            biased;
+            _ = sentinel.join_next() => Err(Error::Invalid("the command was interrupted".into())),
+            result = work => result,
+        }
+    })
 }

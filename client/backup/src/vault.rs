@@ -13,11 +13,13 @@ use serde::{Deserialize, Serialize};
 use weft_core::storage::{Tier, TierId};
 use zeroize::Zeroizing;
 
-use crate::cloud::{self, Access, Variables};
+use crate::cloud::Access;
+use crate::cloud::variables::{self, Provider, Variables};
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::seal::{Sealer, random};
 use crate::store::Store;
+use crate::transfer::compute;
 
 /// Part of the format of [`Tier::sealed`], which is the salt and then the sealed JSON of [`Secrets`].
 const ROUNDS: NonZeroU32 = NonZeroU32::new(200_000).unwrap();
@@ -60,7 +62,7 @@ impl Vault {
     /// A tier with a new id and data key, and with the credentials for `url` that this process's environment has.
     ///
     /// # Errors
-    /// The key is too short.
+    /// The key is too short, or a file of certificate authorities cannot be read.
     pub fn new_tier(url: &str, key: &Key) -> Result<Tier> {
         key.check_strength()?;
 
@@ -68,19 +70,45 @@ impl Vault {
         // The top bit keeps it apart from the ids of volumes, with which it shares a chunk server's cache.
         tier.id = TierId(u64::from_be_bytes(random()) | 1 << 63);
         tier.url = url.into();
-        tier.sealed = Secrets { data_key: random(), variables: cloud::variables_for(url) }.seal(tier.id, key);
+        tier.sealed = Secrets { data_key: random(), variables: environment(url)? }.seal(tier.id, key);
         Ok(tier)
     }
 
     /// Whether this process's environment has credentials for `url`.
     pub fn has_credentials(url: &str) -> bool {
-        let is_secret =
-            |name: &String| ["KEY", "CREDENTIALS", "TOKEN", "SECRET"].iter().any(|part| name.contains(part));
-        cloud::variables_for(url).keys().any(is_secret)
+        Provider::of(url).is_some_and(|provider| provider.has_credentials(&provider.environment()))
     }
 
-    /// Seals a tier's data key with `new` in place of `old`. Its credentials become those of this process's environment,
-    /// if that has any.
+    /// Whether this process's environment has any variable for `url`, a credential or a setting.
+    pub fn has_variables(url: &str) -> bool {
+        Provider::of(url).is_some_and(|provider| !provider.environment().is_empty() || !provider.cleared().is_empty())
+    }
+
+    /// Why this process's environment has no credentials for `url`, although it seems to.
+    pub fn unsupported_credentials(url: &str) -> Option<String> {
+        Provider::of(url).and_then(|provider| provider.unsupported(&provider.environment()))
+    }
+
+    /// Checks that the credentials for `url` in this process's environment last. Returns the date on which they
+    /// expire, if they state one.
+    ///
+    /// # Errors
+    /// They are valid for hours only.
+    pub fn check_credentials(url: &str) -> Result<Option<String>> {
+        let Some(provider) = Provider::of(url) else { return Ok(None) };
+        let variables = provider.environment();
+
+        match provider.token(&variables) {
+            None => Ok(provider.expiry(&variables)),
+            Some(name) => Err(Error::Invalid(format!(
+                "the credentials with {name} are temporary, and cold data would be offline once they expire: use \
+                 permanent ones, or pass --instance-credentials"
+            ))),
+        }
+    }
+
+    /// Seals a tier's data key with `new` in place of `old`. The variables of this process's environment replace the
+    /// tier's: each setting by itself, and the credentials as a whole. An empty one removes a setting.
     ///
     /// # Errors
     /// `old` is not the tier's key, or `new` is too short.
@@ -88,13 +116,26 @@ impl Vault {
         new.check_strength()?;
 
         let mut secrets = Secrets::open(tier, old)?;
-        let variables = cloud::variables_for(&tier.url);
-        if Vault::has_credentials(&tier.url) {
-            secrets.variables.retain(|name, _| name.contains("ENDPOINT") || name.contains("REGION"));
+        if let Some(provider) = Provider::of(&tier.url) {
+            provider.remove(&mut secrets.variables, &provider.cleared());
+            provider.overlay(&mut secrets.variables, environment(&tier.url)?);
         }
-        secrets.variables.extend(variables);
-
         tier.sealed = secrets.seal(tier.id, new);
+        Ok(())
+    }
+
+    /// Drops a tier's credentials, and lets each node ask its machine's metadata service for some.
+    ///
+    /// # Errors
+    /// `key` is not the tier's key.
+    pub fn use_instance_credentials(tier: &mut Tier, key: &Key) -> Result<()> {
+        let mut secrets = Secrets::open(tier, key)?;
+        if let Some(provider) = Provider::of(&tier.url) {
+            provider.remove_credentials(&mut secrets.variables);
+        }
+
+        tier.may_ask_metadata = true;
+        tier.sealed = secrets.seal(tier.id, key);
         Ok(())
     }
 
@@ -136,19 +177,29 @@ impl Vault {
     /// Reads an object.
     ///
     /// # Errors
-    /// `Missing`, `Damaged`, or the store failed.
+    /// `Missing`, `Damaged`, `Archived`, or the store failed.
     pub async fn get(&self, name: &str) -> Result<Bytes> {
         self.require_directory()?;
         let sealed = self.store.get(name).await?;
         self.crypt(name, move |sealer, name| sealer.open(name, sealed)).await.ok_or_else(|| Error::Damaged(name.into()))
     }
 
-    /// Checks that an object exists.
+    /// Checks that an object exists, and is not archived.
     ///
     /// # Errors
-    /// `Missing`, or the store failed.
+    /// `Missing`, `Archived`, or the store failed.
     pub async fn find(&self, name: &str) -> Result<()> {
-        self.store.find(name).await
+        if self.is_bucket() { self.store.probe(name).await } else { self.store.find(name).await }
+    }
+
+    /// Whether it is an object store, whose client times out on silence and repeats requests.
+    pub fn is_bucket(&self) -> bool {
+        !self.store.is_directory()
+    }
+
+    /// Whether requests are waiting because the store has asked for fewer.
+    pub fn is_throttled(&self) -> bool {
+        self.store.is_throttled()
     }
 
     /// Deletes an object, if it exists.
@@ -183,13 +234,15 @@ impl Vault {
     async fn crypt<T: Send + 'static>(&self, name: &str, work: impl FnOnce(&Sealer, &str) -> T + Send + 'static) -> T {
         let sealer = self.sealer.clone();
         let name = name.to_string();
-        match tokio::task::spawn_blocking(move || work(&sealer, &name)).await {
-            Ok(result) => result,
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // The runtime is shutting down.
-            Err(_) => std::future::pending().await,
-        }
+        compute(move || work(&sealer, &name)).await
     }
+}
+
+/// This process's variables for `url`, in a form that works on other machines.
+fn environment(url: &str) -> Result<Variables> {
+    let mut variables = Provider::of(url).map(Provider::environment).unwrap_or_default();
+    variables::embed_authorities(&mut variables)?;
+    Ok(variables)
 }
 
 fn gone(location: &str) -> Error {

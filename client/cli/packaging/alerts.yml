@@ -154,6 +154,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The last backup is more than two days old. See `systemctl status weft-backup`."
+      - alert: WeftBackupIncomplete
+        expr: max by (job) (weft_backups_incomplete + weft_backups_damaged) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The latest backup lacks data, or a backup is damaged. See `weft cluster status`."
       - alert: WeftStandbyBehind
         expr: min by (job) (weft_standby_lag_seconds) > 900
         for: 5m

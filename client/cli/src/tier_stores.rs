@@ -48,6 +48,14 @@ impl TierStore for Opened {
         let vault = self.0.clone();
         blocking(move || vault.check_key()).await
     }
+
+    fn detects_silence(&self) -> bool {
+        self.0.is_bucket()
+    }
+
+    fn is_throttled(&self) -> bool {
+        self.0.is_throttled()
+    }
 }
 
 async fn blocking<T: Send + 'static>(
@@ -61,6 +69,7 @@ fn converted(error: Error) -> StoreError {
     match error {
         Error::Missing(_) => StoreError::Missing,
         Error::Damaged(_) => StoreError::Damaged,
+        Error::Archived(_) => StoreError::Archived,
         error => StoreError::Unavailable(error.to_string()),
     }
 }

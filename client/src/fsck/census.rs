@@ -49,12 +49,17 @@ impl Census {
         Census { client: client.clone(), rpc, damaged: Mutex::default(), silent: Mutex::default() }
     }
 
-    /// Whether one of `chunks`, which an import has received, is lost. `None` if the group's leader is of a release
+    /// The lost ones among `chunks`, which an import has received. `None` if the group's leader is of a release
     /// that cannot say where they are.
     ///
     /// # Errors
     /// The group does not answer, or the only servers that may have a chunk stay silent until the client's deadline.
-    pub async fn has_lost_received(&self, group: GroupId, space: SpaceId, chunks: &[ChunkId]) -> Result<Option<bool>> {
+    pub async fn lost_received(
+        &self,
+        group: GroupId,
+        space: SpaceId,
+        chunks: &[ChunkId],
+    ) -> Result<Option<Vec<ChunkId>>> {
         let found = match self.client.call(group, ImageAsk::Find { space, chunks: chunks.to_vec() }).await {
             Ok(ImageReply::Counted(found)) => found,
             Ok(_) => return Err(unexpected().into()),
@@ -63,14 +68,15 @@ impl Census {
         };
 
         let known: Vec<ReferencedChunk> = found.into_iter().map(|(known, _)| known).collect();
-        Ok(Some(!self.lost(space, known).await?.is_empty()))
+        Ok(Some(self.lost(space, known).await?.into_iter().map(|known| known.chunk).collect()))
     }
 
-    /// Whether a chunk that a space references is lost.
+    /// The lost chunks that a space references.
     ///
     /// # Errors
-    /// As [`Census::has_lost_received`].
-    pub async fn has_lost_referenced(&self, group: GroupId, space: SpaceId) -> Result<bool> {
+    /// As [`Census::lost_received`].
+    pub async fn lost_referenced(&self, group: GroupId, space: SpaceId) -> Result<Vec<ChunkId>> {
+        let mut found = Vec::new();
         let mut after = None;
         loop {
             let (named, next) = self.rpc.named(group, space, after).await?;
@@ -78,15 +84,13 @@ impl Census {
 
             // They may have been freed, or moved to a tier, since they were named.
             for some in lost.chunks(STATE_QUERY_CHUNKS) {
-                let states = self.rpc.states(group, space, some).await?;
-                if states.iter().any(|state| state.standing() == pb::Standing::Named) {
-                    return Ok(true);
-                }
+                let states = some.iter().zip(self.rpc.states(group, space, some).await?);
+                found.extend(states.filter(|(_, state)| state.standing() == pb::Standing::Named).map(|(id, _)| *id));
             }
 
             after = next;
             if after.is_none() {
-                return Ok(false);
+                return Ok(found);
             }
         }
     }

@@ -105,6 +105,20 @@ fn a_damaged_object_is_found_and_a_backup_has_the_data() {
 }
 
 #[test]
+fn reads_without_a_mount_keep_data_warm_also_in_a_snapshot_or_a_clone() {
+    let cluster = Cluster::start_on(&[None], QUICK_GC);
+    let shell = cluster.shell();
+    shell.run(
+        "names='live snapshot clone unread'; for name in $names; do head -c 100000 /dev/urandom >$name; done
+        touch -d '40 days ago' $names; weft volume create v; weft put -p $names /v/
+        weft snapshot create v@s; weft volume clone v@s copy
+        for path in v/live v/.snapshot/s/snapshot copy/clone; do weft cat /$path >/dev/null; done
+        weft tier create cold store --key-file key; weft volume tier v cold --after 30d --wait --yes",
+    );
+    assert_eq!(stored(&shell, "v", "external_bytes"), 100_000);
+}
+
+#[test]
 fn a_topic_takes_records_while_its_tail_is_in_a_tier_that_is_down() {
     let cluster = Cluster::start_on(&[None], QUICK_GC);
     let shell = cluster.shell();

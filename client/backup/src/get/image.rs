@@ -1,16 +1,15 @@
 //! The namespace of a backup. Pages are fetched when they are needed, and the latest few are kept.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::runtime::Handle;
 use weft_core::governance::hints::Birth;
-use weft_core::ids::{Ino, SpaceId};
+use weft_core::ids::{Ino, SpaceId, VolumeId};
 use weft_core::image::Record;
 use weft_core::image::browse::Tree;
 use weft_core::name::Name;
@@ -20,9 +19,10 @@ use weft_core::namespace::snapshot::DIRECTORY;
 use weft_core::site::{ROOT_VOLUME, Volume};
 use weft_core::view::{BorrowedOverlay, Changes, Overlay, View, ViewError};
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, damage};
 use crate::format::{Manifest, Page};
 use crate::repository::Repository;
+use crate::transfer::wait;
 
 const CACHED_PAGES: usize = 64;
 const MAX_SYMLINKS: usize = 40;
@@ -42,7 +42,8 @@ impl Node {
     }
 }
 
-type Children = Vec<(Name, Node)>;
+/// An error is damage to one entry.
+type Children = Vec<(Name, Result<Node>)>;
 /// A page's digest and records.
 type Cached = (Bytes, Arc<Vec<Record>>);
 
@@ -50,6 +51,7 @@ pub(crate) struct Image {
     repository: Repository,
     id: String,
     manifest: Manifest,
+    /// The live ones first, and then those that were deleted but kept, the newest first.
     volumes: Vec<Volume>,
     /// They take the place of the stored records. Space 0 is the cluster state.
     pub(crate) amendments: BTreeMap<SpaceId, Changes>,
@@ -57,11 +59,15 @@ pub(crate) struct Image {
     cache: RefCell<VecDeque<Cached>>,
     /// The cause of the last failure of a view, which can only pass on a text.
     failure: RefCell<Option<Error>>,
+    failed_space: Cell<Option<SpaceId>>,
 }
 
 impl Image {
     pub(crate) fn new(repository: Repository, id: &str, manifest: Manifest) -> Result<Image> {
-        let volumes = manifest.backup(id)?.cluster.volumes.into_iter().filter(|volume| !volume.deleting).collect();
+        let mut volumes = manifest.backup(id)?.cluster.volumes;
+        volumes.retain(|volume| !volume.deleting || volume.is_retained());
+        volumes.sort_by_key(|volume| (volume.deleting, std::cmp::Reverse(volume.id)));
+
         Ok(Image {
             repository,
             id: id.into(),
@@ -70,10 +76,35 @@ impl Image {
             amendments: BTreeMap::new(),
             cache: RefCell::default(),
             failure: RefCell::default(),
+            failed_space: Cell::default(),
         })
     }
 
-    /// Follows a path, and the symbolic links in it. A volume that has no junction is at `/NAME`.
+    /// The space whose records could last not be read.
+    pub(crate) fn failed_space(&self) -> Option<SpaceId> {
+        self.failed_space.get()
+    }
+
+    pub(crate) fn volumes(&self) -> &[Volume] {
+        &self.volumes
+    }
+
+    /// A path that leads to a volume.
+    pub(crate) fn path_of(&self, id: VolumeId) -> PathBuf {
+        let name = self.volumes.iter().find(|volume| volume.id == id).map_or("", |volume| &volume.name);
+        let path = Path::new("/").join(if name == ROOT_VOLUME { "" } else { name });
+
+        let tree = self.root_of(|volume| volume.id == id).ok().flatten().map(|root| root.tree);
+        match self.resolve(&path) {
+            Ok(found) if found.ino != Ino::ROOT || tree.is_some_and(|tree| tree != found.tree) => {
+                format!("/{name}@{id}").into()
+            }
+            _ => path,
+        }
+    }
+
+    /// Follows a path, and the symbolic links in it. Each volume is also at `/NAME`, unless that is taken, and at
+    /// `/NAME@ID`.
     pub(crate) fn resolve(&self, path: &Path) -> Result<Node> {
         let absent = || Error::Invalid(format!("backup {} has no {}", self.id, path.display()));
         let mut trail = vec![self.root_of(|volume| volume.name == ROOT_VOLUME)?.ok_or_else(absent)?];
@@ -90,8 +121,11 @@ impl Image {
             let name = Name::parse(part).ok().filter(|_| dir.inode.kind == Kind::Directory).ok_or_else(absent)?;
             let next = match self.ask(dir.space, |view| dir.tree.lookup(view, dir.ino, &name))? {
                 _ if dir.ino == Ino::ROOT && name.as_bytes() == DIRECTORY => self.snapshot(dir, left.pop())?,
+                Some(Dirent::Junction(to)) => {
+                    self.root_of(|volume| volume.space == to.space && volume.slot == to.slot)?
+                }
                 Some(dirent) => self.follow(dir, dirent)?,
-                None if trail.len() == 1 => self.root_of(|volume| volume.name.as_bytes() == name.as_bytes())?,
+                None if trail.len() == 1 => self.root_of(|volume| is_named(volume, name.as_bytes()))?,
                 None => None,
             };
             let next = next.ok_or_else(absent)?;
@@ -124,7 +158,7 @@ impl Image {
 
         let mut children = Vec::new();
         for (name, dirent) in entries {
-            children.extend(self.follow(dir, dirent)?.map(|child| (name, child)));
+            children.extend(damage(self.follow(dir, dirent))?.transpose().map(|child| (name, child)));
         }
         Ok(Some((last, children)))
     }
@@ -162,11 +196,13 @@ impl Image {
         tree.map(|tree| self.node(root.space, tree, Ino::ROOT)).transpose()
     }
 
-    /// `None` for a junction that leads nowhere.
+    /// `None` for a junction that leads to no live volume.
     fn follow(&self, dir: &Node, dirent: Dirent) -> Result<Option<Node>> {
         match dirent {
             Dirent::Inode { ino, .. } => self.node(dir.space, dir.tree, ino).map(Some),
-            Dirent::Junction(to) => self.root_of(|volume| volume.space == to.space && volume.slot == to.slot),
+            Dirent::Junction(to) => {
+                self.root_of(|volume| !volume.deleting && volume.space == to.space && volume.slot == to.slot)
+            }
         }
     }
 
@@ -185,6 +221,7 @@ impl Image {
         let none = Changes::new();
         let view = BorrowedOverlay { base: &stored, changes: self.amendments.get(&space).unwrap_or(&none) };
         ask(&view).map_err(|error| {
+            self.failed_space.set(Some(space));
             self.failure.take().unwrap_or_else(|| Error::Damaged(format!("backup {} ({error})", self.id)))
         })
     }
@@ -194,7 +231,7 @@ impl Image {
         let cached = cache.iter().position(|(digest, _)| *digest == page.digest).and_then(|at| cache.remove(at));
         let records = match cached {
             Some((_, records)) => records,
-            None => Handle::current().block_on(self.repository.read_page(page)).map(Arc::new).map_err(|error| {
+            None => wait(self.repository.read_page(page)).map(Arc::new).map_err(|error| {
                 self.failure.replace(Some(error));
                 ViewError("a page cannot be read".into())
             })?,
@@ -204,6 +241,10 @@ impl Image {
         cache.truncate(CACHED_PAGES);
         Ok(records)
     }
+}
+
+fn is_named(volume: &Volume, name: &[u8]) -> bool {
+    volume.name.as_bytes() == name || format!("{}@{}", volume.name, volume.id).as_bytes() == name
 }
 
 /// The parts of a path, the last first.

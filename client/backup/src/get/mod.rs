@@ -16,9 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use tokio::runtime::Handle;
 use weft_core::ids::{ChunkId, Ino, SpaceId};
-use weft_core::image::Part;
 use weft_core::image::browse::Tree;
 use weft_core::namespace::inode::{Extent, ExtentBody, Inode, Kind};
 
@@ -29,7 +27,7 @@ use crate::history::History;
 use crate::index::Index;
 use crate::lock::Lock;
 use crate::repository::Repository;
-use crate::transfer::{Transfer, compute};
+use crate::transfer::{Transfer, compute, wait};
 
 /// What [`Repository::get`] wrote.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,13 +52,14 @@ pub struct Extracted {
 impl Repository {
     /// Copies a file or a tree of a backup into `dir`, with its modes and times. The path may lead through junctions,
     /// aliases and `.snapshot`. Files with the same time and bytes, as from an earlier attempt, are left as they are.
+    /// A damaged file is never written: see [`Transfer::skipping_damaged`] and [`Transfer::damaged_paths`].
     ///
     /// # Errors
     /// The backup lacks the path or is damaged, or another file is in the way. No file is replaced. Or the path was
     /// erased, also according to a later backup.
     pub async fn get(&self, id: &str, path: &Path, dir: &Path, transfer: &Arc<Transfer>) -> Result<Extracted> {
         Lock::reading(&self.store, transfer, async || {
-            let history = History::load_for(self, id).await?;
+            let history = History::load_for(self, id, transfer).await?;
             let id = history.resolve(id)?;
             let manifest = self.manifest(&id).await?;
 
@@ -78,16 +77,21 @@ impl Repository {
                 Extracted { path: dir.join(path.file_name().unwrap_or_default()), backup: id, ..Extracted::default() };
             let job = Job {
                 repository: self.clone(),
-                index,
+                source: path.into(),
+                index: index.clone(),
                 amender,
                 transfer: transfer.clone(),
                 last_chunk: None,
                 extracted,
             };
 
-            let path = path.to_path_buf();
             let dir = dir.to_path_buf();
-            compute(move || job.run(&path, &dir)).await
+            let result = compute(move || job.run(&dir)).await;
+            if !transfer.damaged_paths().is_empty() {
+                self.require_present().await?;
+                self.record_findings(&index, transfer).await;
+            }
+            result
         })
         .await
     }
@@ -95,6 +99,8 @@ impl Repository {
 
 struct Job {
     repository: Repository,
+    /// The path in the backup.
+    source: PathBuf,
     index: Arc<Index>,
     amender: Amender,
     transfer: Arc<Transfer>,
@@ -103,22 +109,20 @@ struct Job {
 }
 
 impl Job {
-    fn run(mut self, path: &Path, dir: &Path) -> Result<Extracted> {
-        let space = self.amender.image.resolve(path)?.space;
-        self.amender.cover(space)?;
-        self.amender.cover(Part::Cluster.space())?;
-
-        // It may be erased now.
-        let top = self.amender.image.resolve(path)?;
+    fn run(mut self, dir: &Path) -> Result<Extracted> {
+        let copy = self.extracted.path.clone();
+        let top = self.find_top();
+        let Some(top) = self.unless_damaged(top, &copy)? else { return Ok(self.extracted) };
         std::fs::create_dir_all(dir).map_err(Error::at(dir))?;
 
-        let mut left = vec![(top, self.extracted.path.clone())];
+        let mut left = vec![(top, copy)];
         let mut made = Vec::new();
         // A junction may lead to a volume above it.
         let mut roots: BTreeSet<(SpaceId, Tree)> = BTreeSet::new();
         while let Some((node, to)) = left.pop() {
             if node.inode.kind != Kind::Directory {
-                self.write_entry(&node, &to)?;
+                let written = self.write_entry(&node, &to);
+                self.unless_damaged(written, &to)?;
                 continue;
             }
 
@@ -129,25 +133,56 @@ impl Job {
                 continue;
             }
 
-            self.amender.cover(node.space)?;
-            let mut after = None;
-            while let Some((last, children)) = self.amender.image.children(&node, after.as_ref())? {
-                for (name, child) in children {
-                    let to = to.join(OsStr::from_bytes(name.as_bytes()));
-                    match child.inode.kind {
-                        _ if self.amender.image.is_erased(&child)? => self.extracted.erased.push(to),
-                        Kind::Directory => left.push((child, to)),
-                        _ => self.write_entry(&child, &to)?,
-                    }
-                }
-                after = Some(last);
-            }
+            let written = self.write_children(&node, &to, &mut left);
+            self.unless_damaged(written, &to)?;
         }
 
         for (to, inode) in made.iter().rev() {
             File::open(to).and_then(|dir| set_attributes(&dir, inode)).map_err(Error::at(to))?;
         }
         Ok(Extracted { amended: self.amender.amended, ..self.extracted })
+    }
+
+    fn find_top(&mut self) -> Result<Node> {
+        let space = self.amender.image.resolve(&self.source)?.space;
+        self.amender.cover(space)?;
+
+        // It may be erased now.
+        self.amender.image.resolve(&self.source)
+    }
+
+    /// Names the original of `to` if it is damaged, and goes on if that is wanted.
+    fn unless_damaged<T>(&self, result: Result<T>, to: &Path) -> Result<Option<T>> {
+        let Err(error) = &result else { return result.map(Some) };
+        let is_named = !self.transfer.skips_damaged && !self.transfer.damaged_paths().is_empty();
+        if error.is_damage() && !is_named {
+            let below = to.strip_prefix(&self.extracted.path).unwrap_or(to);
+            self.transfer.add_damaged([self.source.iter().chain(below).collect()]);
+        }
+        if error.is_damage() && self.transfer.skips_damaged { Ok(None) } else { result.map(Some) }
+    }
+
+    /// Leaves the directories among them for later.
+    fn write_children(&mut self, dir: &Node, to: &Path, left: &mut Vec<(Node, PathBuf)>) -> Result<()> {
+        self.amender.cover(dir.space)?;
+
+        let mut after = None;
+        while let Some((last, children)) = self.amender.image.children(dir, after.as_ref())? {
+            for (name, child) in children {
+                let to = to.join(OsStr::from_bytes(name.as_bytes()));
+                let written = child.and_then(|child| {
+                    match child.inode.kind {
+                        _ if self.amender.image.is_erased(&child)? => self.extracted.erased.push(to.clone()),
+                        Kind::Directory => left.push((child, to.clone())),
+                        _ => self.write_entry(&child, &to)?,
+                    }
+                    Ok(())
+                });
+                self.unless_damaged(written, &to)?;
+            }
+            after = Some(last);
+        }
+        Ok(())
     }
 
     fn write_entry(&mut self, node: &Node, to: &Path) -> Result<()> {
@@ -237,8 +272,7 @@ impl Job {
 
     fn read_chunk(&mut self, chunk: ChunkId, at: u32, len: u32) -> Result<Bytes> {
         if self.last_chunk.as_ref().is_none_or(|(last, _)| *last != chunk) {
-            self.last_chunk =
-                Handle::current().block_on(self.index.read(&self.repository, &[chunk], &self.transfer))?.pop();
+            self.last_chunk = Some((chunk, wait(self.index.read_one(&self.repository, chunk, &self.transfer))?));
         }
 
         let range = at as usize..at as usize + len as usize;

@@ -51,7 +51,9 @@ async fn a_backup_reads_only_new_indexes_and_outlasts_damage_to_the_others() {
     // As if it had been interrupted.
     source.write(&["d"]).await;
     let id = source.back_up(&sound).await.unwrap();
-    sound.store.delete(&format!("backups/{id}")).await.unwrap();
+    for dir in ["backups", "pages", "evidence"] {
+        sound.store.delete(&format!("{dir}/{id}")).await.unwrap();
+    }
     assert_eq!(cost(&mut source).await, (1, 0));
 
     rot(&sound, INVENTORY).await;

@@ -3,6 +3,7 @@
 //! Also runs backups and prunes inside each other, as if their locks were omitted or taken for abandoned.
 
 mod cluster;
+mod damage;
 mod faults;
 mod inventories;
 #[path = "../../../../tests/src/support.rs"]
@@ -15,6 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt;
+use object_store::ObjectStoreExt;
 use object_store::memory::InMemory;
 use weft_client::fs::OpenOptions;
 use weft_core::ids::GroupId;
@@ -24,9 +26,11 @@ use weft_proto::image::{Delivery, ImageCalls};
 
 use self::cluster::Cluster;
 use self::faults::{Conditions, Trial, interleave, jittery, repository, sweep, when_full};
-use crate::format::PACKS;
+use crate::format::{CONFIG, PACKS};
+use crate::repository::tests::config;
 use crate::roster::{Roster, Standing};
 use crate::seal::random;
+use crate::spare::spare_of;
 use crate::{Repository, Retention, Transfer};
 
 const DIR: &str = "/data";
@@ -35,6 +39,15 @@ const FILE_BYTES: usize = 32 << 10;
 
 /// The contents of the files in [`DIR`], by name.
 type Files = BTreeMap<String, Bytes>;
+
+/// The objects of a new repository.
+async fn initialised() -> InMemory {
+    let objects = InMemory::new();
+    for name in [CONFIG.to_string(), spare_of(CONFIG)] {
+        objects.put(&name.into(), config().into()).await.unwrap();
+    }
+    objects
+}
 
 /// A cluster and its backups.
 struct Source {
@@ -51,7 +64,7 @@ impl Source {
         let cluster = Cluster::start().boxed_local().await;
         cluster.fs().create_dir(DIR).await.unwrap();
 
-        let mut source = Source { cluster, files: Files::new(), objects: InMemory::new(), backups: Vec::new() };
+        let mut source = Source { cluster, files: Files::new(), objects: initialised().await, backups: Vec::new() };
         for names in generations {
             source.write(names).await;
             let id = source.back_up(&repository(source.objects.clone())).await.unwrap();

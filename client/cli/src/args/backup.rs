@@ -28,7 +28,10 @@ Examples:
   weft backup create /mnt/nas/weft --key-file backup.key
   weft backup create s3://backups/weft --key-file backup.key --limit 200Mbit
 
-Only what the repository lacks is sent, so an interrupted backup resumes when it is run again.")]
+Only what the repository lacks is sent, so an interrupted backup resumes when it is run again.
+
+If the cluster cannot read some data, the backup has all else, and the command lists the files. It then exits with 3,
+or with 4 if a node or a tier is only out of reach.")]
     Create {
         #[command(flatten)]
         repository: RepositoryArgs,
@@ -41,13 +44,39 @@ Only what the repository lacks is sent, so an interrupted backup resumes when it
     #[command(after_help = "\
 Examples:
   weft backup verify /mnt/nas/weft --key-file backup.key           all objects exist, and have their sizes
-  weft backup verify /mnt/nas/weft --key-file backup.key --deep    also read all of them")]
+  weft backup verify /mnt/nas/weft --key-file backup.key --deep    also read all of them
+  weft backup verify /mnt/nas/weft --key-file backup.key --share 1/30    read the next thirtieth
+
+The next backup stores again what was found damaged.")]
     Verify {
         #[command(flatten)]
         repository: RepositoryArgs,
         /// Read and authenticate all data
         #[arg(long)]
         deep: bool,
+        /// Read this part of the data, after the part that was read last: 1/30, or 5%
+        #[arg(long, value_name = "PART", conflicts_with = "deep", value_parser = share)]
+        share: Option<f64>,
+        #[command(flatten)]
+        pace: PaceArgs,
+    },
+    /// Put the chunks that the cluster has lost back from a repository. Exits with 3 if some stay lost
+    #[command(after_help = "\
+Examples:
+  weft backup heal /mnt/nas/weft --key-file backup.key --dry-run
+  weft backup heal /mnt/nas/weft --key-file backup.key --deep
+
+It checks the cluster as `weft fsck` does. Each chunk comes from any backup that has it, and mends all files, snapshots
+and sealed releases that hold it. Nothing else changes.")]
+    Heal {
+        #[command(flatten)]
+        repository: RepositoryArgs,
+        /// Read all of the cluster's data, to find corruption that no read has met yet
+        #[arg(long)]
+        deep: bool,
+        /// Only show which files would be healed
+        #[arg(long)]
+        dry_run: bool,
         #[command(flatten)]
         pace: PaceArgs,
     },
@@ -85,9 +114,8 @@ know are applied.")]
         /// The backup's id, or its start
         #[arg(default_value = "latest")]
         id: String,
-        /// Go on even if a later backup's erasures and revocations cannot be read
-        #[arg(long)]
-        skip_unreadable: bool,
+        #[command(flatten)]
+        skip: SkipArgs,
         #[command(flatten)]
         pace: PaceArgs,
     },
@@ -101,14 +129,13 @@ Examples:
         repository: RepositoryArgs,
         /// The backup's id, its start, or `latest`
         id: String,
-        /// The path in the cluster
+        /// The path in the cluster. A deleted volume is at /NAME, or at /NAME@ID as `weft backup list` shows it
         #[arg(value_parser = OsStringValueParser::new().try_map(ClusterPath::parse))]
         path: ClusterPath,
         /// The local directory that receives it. No file in it is replaced
         dir: PathBuf,
-        /// Go on even if a later backup's erasures and revocations cannot be read
-        #[arg(long)]
-        skip_unreadable: bool,
+        #[command(flatten)]
+        skip: SkipArgs,
         #[command(flatten)]
         pace: PaceArgs,
     },
@@ -126,6 +153,16 @@ pub(crate) struct RepositoryArgs {
     /// Without credentials in the environment, ask this machine's cloud metadata service for some
     #[arg(long)]
     pub(crate) instance_credentials: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SkipArgs {
+    /// Go on without the files whose data is damaged, list them, and exit with 3
+    #[arg(long)]
+    pub(crate) skip_damaged: bool,
+    /// Go on even if a later backup's erasures and revocations cannot be read
+    #[arg(long)]
+    pub(crate) skip_unreadable: bool,
 }
 
 #[derive(Debug, Args)]
@@ -177,4 +214,31 @@ pub(crate) struct RestoreArgs {
     /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+/// A fraction such as `1/30`, or a percentage.
+fn share(text: &str) -> Result<f64, String> {
+    let number = |text: &str| text.trim().replace(',', ".").parse::<f64>().ok();
+    let (part, whole) = match text.trim().strip_suffix('%') {
+        Some(percent) => (percent, "100"),
+        None => text.split_once('/').unwrap_or_default(),
+    };
+
+    let share = number(part).zip(number(whole)).map(|(part, whole)| part / whole);
+    share.filter(|share| 0.0 < *share && *share <= 1.0).ok_or_else(|| "give a part of the whole, as 1/30 or 5%".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_share_is_a_fraction_or_a_percentage() {
+        for text in ["1/40", " 1 / 40 ", "2.5%", "2,5 %"] {
+            assert_eq!(share(text), Ok(0.025), "{text}");
+        }
+        for text in ["", "5", "0%", "101%", "1/0", "nan%", "-1/2"] {
+            assert!(share(text).is_err(), "{text}");
+        }
+    }
 }

@@ -36,7 +36,7 @@ use clap::parser::ValueSource;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
-pub(crate) use self::backup::{BackupCommand, KeepArgs, PaceArgs, RepositoryArgs, RestoreArgs};
+pub(crate) use self::backup::{BackupCommand, KeepArgs, PaceArgs, RepositoryArgs, RestoreArgs, SkipArgs};
 use self::config_file::ConfigFile;
 pub(crate) use self::config_file::template as config_template;
 pub(crate) use self::context::ContextCommand;
@@ -64,7 +64,7 @@ pub(crate) use self::subscribe::{EnrolArgs, SiteTokenArgs, SubscribeArgs};
 pub(crate) use self::table::TableCommand;
 pub(crate) use self::team::TeamCommand;
 pub(crate) use self::tenant::{TenantCommand, TenantLimits};
-pub(crate) use self::tier::{NewTierArgs, TierCommand, VolumeTierArgs};
+pub(crate) use self::tier::{NewTierArgs, TierCommand, UpdateTierArgs, VolumeTierArgs};
 pub(crate) use self::trust::{FailoverArgs, StandbyArgs};
 pub(crate) use self::trust::{SiteCommand, Squash, TrustCommand, UserCommand};
 pub(crate) use self::volume::UndeleteArgs;

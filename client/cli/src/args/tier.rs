@@ -31,20 +31,9 @@ Examples:
   weft tier update cold --key-file /etc/weft/cold-2.key       no object is rewritten
   weft tier update cold --url s3://archive-2/weft             after copying all objects there
 
+Settings that the environment does not give stay as they are. An empty variable removes one.
 Run it on a machine that has the present key file. Nothing changes unless every running node can use the result.")]
-    Update {
-        /// The tier
-        name: String,
-        /// A new key file, which is made if it does not exist
-        #[arg(long, value_name = "FILE")]
-        key_file: Option<PathBuf>,
-        /// The new location of the same objects
-        #[arg(long, value_parser = NonEmptyStringValueParser::new())]
-        url: Option<String>,
-        /// The most that each chunk node caches
-        #[arg(long, value_name = "SIZE", value_parser = values::size_or_zero)]
-        cache_size: Option<u64>,
-    },
+    Update(UpdateTierArgs),
     /// Delete a tier that holds no data
     #[command(after_help = "\
 Examples:
@@ -70,6 +59,24 @@ pub(crate) struct NewTierArgs {
     #[arg(long, value_name = "SIZE", default_value = "1GiB", value_parser = values::size_or_zero)]
     pub(crate) cache_size: u64,
     /// Without credentials in the environment, let each node ask its machine's cloud metadata service for some
+    #[arg(long)]
+    pub(crate) instance_credentials: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UpdateTierArgs {
+    /// The tier
+    pub(crate) name: String,
+    /// A new key file, which is made if it does not exist
+    #[arg(long, value_name = "FILE")]
+    pub(crate) key_file: Option<PathBuf>,
+    /// The new location of the same objects
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) url: Option<String>,
+    /// The most that each chunk node caches
+    #[arg(long, value_name = "SIZE", value_parser = values::size_or_zero)]
+    pub(crate) cache_size: Option<u64>,
+    /// Drop the stored credentials, and let each node ask its machine's cloud metadata service for some
     #[arg(long)]
     pub(crate) instance_credentials: bool,
 }

@@ -1,18 +1,19 @@
 //! `weft fsck`: runs the consistency check and prints its report.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
-use weft_client::Whoami;
-use weft_client::fsck::{DamageKind, DamagedChunk, FsckOptions, FsckProgress, FsckReport, Verdict};
-use weft_client::site;
+use weft_client::fsck::{DamageKind, DamagedChunk, DamagedFile, FsckOptions, FsckProgress, FsckReport, Verdict};
+use weft_client::{Client, Whoami, site};
 
 use crate::args::{ConnectArgs, FsckArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
 use crate::human;
 use crate::output;
+use crate::path::escape;
 
 /// Maximum lines printed per kind of finding; `--json` has them all.
 const MAX_LINES: usize = 50;
@@ -95,22 +96,9 @@ struct DegradedJson {
 /// Runs the check and prints the report. The exit code gives the verdict.
 pub(crate) async fn run(to: &ConnectArgs, args: FsckArgs) -> Result<(), Failure> {
     let client = connect(to).await?;
-    if matches!(client.whoami().await, Ok(Whoami::User(user)) if !user.is_admin()) {
-        return Err(Failure::new("check the cluster: permission denied: this needs the role admin")
-            .hint("--credential selects another credential"));
-    }
-
-    let bar = bar(args.json);
-    let watch = |progress: FsckProgress| {
-        let bytes = if progress.bytes > 0 { format!(", {}", human::bytes(progress.bytes)) } else { String::new() };
-        bar.set_message(format!("{}: {}{bytes}", progress.what, progress.done));
-    };
-
     let bytes_per_s = args.rate.unwrap_or(0).saturating_mul(1 << 20);
-    let options = FsckOptions { volumes: args.volumes, deep: args.deep, bytes_per_s };
-    let report = client.fsck(&options, &watch).await.doing("check the cluster");
-    bar.finish_and_clear();
-    let report = report?;
+    let report =
+        check(&client, &FsckOptions { volumes: args.volumes, deep: args.deep, bytes_per_s }, args.json).await?;
 
     match args.json {
         true => output::json(&report_json(&report))?,
@@ -122,6 +110,39 @@ pub(crate) async fn run(to: &ConnectArgs, args: FsckArgs) -> Result<(), Failure>
         Verdict::Clean => Ok(()),
         Verdict::Damaged => Err(Failure::damaged()),
         Verdict::Incomplete => Err(Failure::incomplete()),
+    }
+}
+
+/// Runs the check, and shows its progress unless `quiet`.
+pub(super) async fn check(client: &Client, options: &FsckOptions, quiet: bool) -> Result<FsckReport, Failure> {
+    if matches!(client.whoami().await, Ok(Whoami::User(user)) if !user.is_admin()) {
+        return Err(Failure::new("check the cluster: permission denied: this needs the role admin")
+            .hint("--credential selects another credential"));
+    }
+
+    let bar = bar(quiet);
+    let watch = |progress: FsckProgress| {
+        let bytes = if progress.bytes > 0 { format!(", {}", human::bytes(progress.bytes)) } else { String::new() };
+        bar.set_message(format!("{}: {}{bytes}", progress.what, progress.done));
+    };
+
+    let report = client.fsck(options, &watch).await.doing("check the cluster");
+    bar.finish_and_clear();
+    report
+}
+
+/// The files that hold some chunks.
+pub(super) fn paths<'a>(chunks: impl IntoIterator<Item = &'a DamagedChunk>) -> BTreeSet<String> {
+    chunks.into_iter().flat_map(|chunk| &chunk.files).flat_map(names).collect()
+}
+
+/// A file's paths, each prefixed with its volume unless that is the root volume.
+fn names(file: &DamagedFile) -> Vec<String> {
+    let DamagedFile { volume, ino, paths } = file;
+    let prefix = if volume == site::ROOT_VOLUME { String::new() } else { format!("volume {volume}: ") };
+    match paths.is_empty() {
+        true => vec![format!("an unlinked file: volume {volume}, inode {ino}")],
+        false => paths.iter().map(|path| format!("{prefix}{}", escape(path))).collect(),
     }
 }
 
@@ -157,12 +178,6 @@ fn released_kind(what: DamageKind) -> &'static str {
     }
 }
 
-/// A path, prefixed with its volume unless that is the root volume.
-fn path(volume: &str, path: &[u8]) -> String {
-    let path = String::from_utf8_lossy(path);
-    if volume == site::ROOT_VOLUME { path.into_owned() } else { format!("volume {volume}: {path}") }
-}
-
 /// The report as text.
 fn report_lines(report: &FsckReport) -> Vec<String> {
     let mut lines = Vec::new();
@@ -179,7 +194,17 @@ fn report_lines(report: &FsckReport) -> Vec<String> {
         lines.push(format!("group {}: the replicas differ: {}", digest.group, all.join(", ")));
     }
 
-    append_truncated(&mut lines, report.damage.iter().flat_map(damage).collect());
+    let findings: Vec<String> = report.damage.iter().flat_map(damage).collect();
+    let is_truncated = findings.len() > MAX_LINES;
+    append_truncated(&mut lines, findings);
+
+    let lost = paths(report.damage.iter().filter(|damaged| damaged.is_lost()));
+    if is_truncated {
+        lines.extend(lost.iter().map(|path| format!("lost data in {path}")));
+    }
+    if !lost.is_empty() {
+        lines.push(format!("paths with lost data: {}; `weft backup heal REPO` puts it back from a backup", lost.len()));
+    }
     if report.more_damage > 0 {
         lines.push(format!("{} more replicas appear damaged and were not rechecked", report.more_damage));
     }
@@ -248,15 +273,11 @@ fn damage(damaged: &DamagedChunk) -> Vec<String> {
     };
     let why = if damaged.why.is_empty() { String::new() } else { format!(" ({})", damaged.why) };
     let mut lines = vec![match damaged.node.0 {
+        0 if damaged.what == DamageKind::Unreadable => format!("chunk {}: {} is archived", damaged.chunk, damaged.why),
         0 => format!("chunk {}: {} is {}", damaged.chunk, damaged.why, kind(damaged.what)),
         node => format!("chunk {} on node {node}: {}{why}; {help}", damaged.chunk, kind(damaged.what)),
     }];
-    for file in &damaged.files {
-        match file.paths.is_empty() {
-            true => lines.push(format!("  in an unlinked file: volume {}, inode {}", file.volume, file.ino)),
-            false => lines.extend(file.paths.iter().map(|at| format!("  in {}", path(&file.volume, at)))),
-        }
-    }
+    lines.extend(damaged.files.iter().flat_map(names).map(|name| format!("  in {name}")));
     lines
 }
 

@@ -1,14 +1,18 @@
 //! `weft site standby|switchover|failover`.
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use serde_json::json;
 use weft_client::Client;
+use weft_client::fsck::FsckOptions;
 use weft_client::handover::{FailoverOptions, SourceState, TookOver};
+use weft_client::health::{self, Problem};
 use weft_client::site::peers::PeerSite;
 use weft_core::image::import::Supplier;
 
+use super::fsck;
 use crate::args::{ConnectArgs, FailoverArgs, StandbyArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
@@ -75,7 +79,35 @@ pub(super) async fn standby(to: &ConnectArgs, args: StandbyArgs, json: bool) -> 
     };
     let value = json!({ "site": from, "copied_at": import.current.map(|time| time.secs) });
     output::done(json, value, format!("this cluster is a read-only standby of {from}: {state}"))?;
-    close(&client).await
+
+    let is_whole = !args.wait || warn_of_lost_files(&client).await.is_empty();
+    close(&client).await?;
+    if is_whole { Ok(()) } else { Err(Failure::damaged()) }
+}
+
+/// Lists the files whose data the source could not supply, or else their volumes.
+async fn warn_of_lost_files(client: &Client) -> BTreeSet<String> {
+    let problems = health::gather(client).await.map(|state| health::judge(&state).problems).unwrap_or_default();
+    let volume = |problem| if let Problem::ChunksLost { volume } = problem { Some(volume) } else { None };
+    let volumes: Vec<String> = problems.into_iter().filter_map(volume).collect();
+    if volumes.is_empty() {
+        return BTreeSet::new();
+    }
+
+    let options = FsckOptions { volumes, ..FsckOptions::default() };
+    let paths = match fsck::check(client, &options, false).await {
+        Ok(report) if report.unseen.is_empty() || !report.damage.is_empty() => {
+            fsck::paths(report.damage.iter().filter(|damaged| damaged.is_lost()))
+        }
+        _ => options.volumes.iter().map(|volume| format!("volume {volume}")).collect(),
+    };
+
+    if !paths.is_empty() {
+        paths.iter().for_each(|path| output::note(format!("damaged: {path}")));
+        let warning = Failure::new("the source could not read these files, so this cluster lacks their data too");
+        output::warning(&warning.hint("run `weft backup heal` at the writing site, or replace the files"));
+    }
+    paths
 }
 
 /// `weft site switchover`.
@@ -84,8 +116,12 @@ pub(super) async fn switchover(to: &ConnectArgs, from: &str, json: bool) -> Resu
     let site = peer(&client, from).await?.site;
 
     let moved = client.switch_over(site, &say_once()).await.doing(format!("switch over from {from}"))?;
+    let damaged = warn_of_lost_files(&client).await;
 
     let mut text = format!("this cluster is writable, and has all that {from} had");
+    if !damaged.is_empty() {
+        text += ", except the damaged files";
+    }
     text += &match moved.source {
         SourceState::ReadOnly => format!("\n{from} is its standby; to move back, run `weft site switchover` there"),
         _ => format!("\n{from} becomes its standby once either site reaches the other"),
@@ -95,7 +131,7 @@ pub(super) async fn switchover(to: &ConnectArgs, from: &str, json: bool) -> Resu
                  or weft login\nmirrors into this site are paused";
     }
 
-    output::done(json, moved_json(from, &moved), text)?;
+    output::done(json, moved_json(from, &moved, &damaged), text)?;
     close(&client).await
 }
 
@@ -118,6 +154,7 @@ pub(super) async fn failover(to: &ConnectArgs, args: &FailoverArgs, json: bool) 
     options.fence = args.fence;
     options.accept_loss = args.accept_loss;
     let moved = client.take_over(site, options, &say_once()).await.doing(&doing)?;
+    let damaged = warn_of_lost_files(&client).await;
 
     if let Some(why) = &moved.left_behind {
         output::warning(&Failure::new(format!("the last changes of {from} may be missing: {why}")));
@@ -157,7 +194,7 @@ pub(super) async fn failover(to: &ConnectArgs, args: &FailoverArgs, json: bool) 
         text += &format!("\n{AFTERWARDS}");
     }
 
-    let mut value = moved_json(from, &moved);
+    let mut value = moved_json(from, &moved, &damaged);
     value["damaged_chunks"] = json!(moved.damaged_chunks);
     value["last_error"] = json!(moved.last_error);
     output::done(json, value, text)?;
@@ -195,14 +232,14 @@ fn say_once() -> impl Fn(&str) + Sync {
     }
 }
 
-fn moved_json(from: &str, moved: &TookOver) -> serde_json::Value {
+fn moved_json(from: &str, moved: &TookOver, damaged: &BTreeSet<String>) -> serde_json::Value {
     let source = match moved.source {
         SourceState::Writable => "writable",
         SourceState::ReadOnly => "read-only",
         SourceState::Stopping => "stopping",
         _ => "unreachable",
     };
-    json!({ "site": from, "copied_at": moved.copied_at.secs, "source": source, "left_behind": moved.left_behind })
+    json!({ "site": from, "copied_at": moved.copied_at.secs, "source": source, "left_behind": moved.left_behind, "damaged_paths": damaged })
 }
 
 async fn peer(client: &Client, name: &str) -> Result<PeerSite, Failure> {

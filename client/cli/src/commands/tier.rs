@@ -1,7 +1,7 @@
 //! `weft tier` and `weft volume tier`.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
@@ -10,7 +10,7 @@ use weft_client::storage::{Directory, StorageCommand, StorageUsage, Tier};
 use weft_client::{Client, Refusal};
 
 use super::tier_wait::wait_for;
-use crate::args::{ConnectArgs, NewTierArgs, TierCommand, VolumeTierArgs};
+use crate::args::{ConnectArgs, NewTierArgs, TierCommand, UpdateTierArgs, VolumeTierArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
 use crate::table::{Align, Table};
@@ -25,8 +25,9 @@ pub(crate) async fn run(to: &ConnectArgs, command: TierCommand, json: bool) -> R
     match command {
         TierCommand::Create(args) => create(&client, &directory, args, json).await?,
         TierCommand::List => list(&client, &directory, json).await?,
-        TierCommand::Update { name, key_file, url, cache_size } => {
-            let changed = update(&client, find(&directory, &name)?, key_file, url, cache_size).await?;
+        TierCommand::Update(args) => {
+            let name = args.name.clone();
+            let changed = update(&client, find(&directory, &name)?, args).await?;
             output::done(json, json!({ "name": name }), format!("updated tier {name}: {changed}"))?;
         }
         TierCommand::Delete { name } => delete(&client, find(&directory, &name)?, json).await?,
@@ -45,7 +46,16 @@ async fn create(client: &Client, directory: &Directory, args: NewTierArgs, json:
 
     let url = absolute_url(&args.url)?;
     let key_file = absolute(&args.key_file)?;
-    let mut tier = Vault::new_tier(&url, &read_or_make_key(&args.key_file, &doing)?).doing(&doing)?;
+    let is_temporary = args.instance_credentials && Vault::check_credentials(&url).is_err();
+    if !is_temporary {
+        check_credentials(&url, &doing)?;
+    }
+
+    let key = read_or_make_key(&args.key_file, &doing)?;
+    let mut tier = Vault::new_tier(&url, &key).doing(&doing)?;
+    if is_temporary {
+        Vault::use_instance_credentials(&mut tier, &key).doing(&doing)?;
+    }
     tier.name = name.clone();
     tier.key_file = key_file;
     tier.cache_bytes = args.cache_size;
@@ -85,13 +95,8 @@ async fn delete(client: &Client, tier: &Tier, json: bool) -> Result<(), Failure>
 }
 
 /// Returns what has changed.
-async fn update(
-    client: &Client,
-    before: &Tier,
-    key_file: Option<PathBuf>,
-    url: Option<String>,
-    cache_size: Option<u64>,
-) -> Result<String, Failure> {
+async fn update(client: &Client, before: &Tier, args: UpdateTierArgs) -> Result<String, Failure> {
+    let UpdateTierArgs { key_file, url, cache_size, instance_credentials, .. } = args;
     let doing = format!("update tier {}", before.name);
     let mut tier = before.clone();
 
@@ -101,8 +106,19 @@ async fn update(
     tier.url = url.map_or(Ok(tier.url), |url| absolute_url(&url))?;
     tier.key_file = key_file.as_deref().map_or(Ok(tier.key_file), absolute)?;
     tier.cache_bytes = cache_size.unwrap_or(tier.cache_bytes);
-    if Vault::has_credentials(&tier.url) {
+    if instance_credentials {
+        changed.push("credentials, from each node's metadata service");
+    } else if Vault::has_credentials(&tier.url) {
+        check_credentials(&tier.url, &doing)?;
         changed.push("credentials, from the environment");
+    } else if let Some(why) = Vault::unsupported_credentials(&tier.url) {
+        let failure = Failure::new(format!("{doing}: the credentials stay as they are: {why}"));
+        if changed.is_empty() {
+            return Err(failure);
+        }
+        output::warning(&failure);
+    } else if Vault::has_variables(&tier.url) {
+        changed.push("settings, from the environment");
     }
     if changed.is_empty() {
         return Err(Failure::usage("nothing to update").hint("give an option, or new credentials in the environment"));
@@ -110,7 +126,11 @@ async fn update(
 
     let old = Key::read(before.key_file.as_ref()).doing(&doing)?;
     let new = key_file.as_deref().map(|path| read_or_make_key(path, &doing)).transpose()?;
-    Vault::reseal(&mut tier, &old, new.as_ref().unwrap_or(&old)).doing(&doing)?;
+    let new = new.as_ref().unwrap_or(&old);
+    Vault::reseal(&mut tier, &old, new).doing(&doing)?;
+    if instance_credentials {
+        Vault::use_instance_credentials(&mut tier, new).doing(&doing)?;
+    }
 
     // Without sizes to compare, only reading an object shows that it is whole.
     let must_read = tier.url != before.url && !compare_locations(client, before, &tier, &doing).await?;
@@ -119,6 +139,16 @@ async fn update(
         check_location(client, &tier, must_read).await?;
     }
     Ok(changed.join(", "))
+}
+
+/// Cold data goes offline when its credentials expire.
+fn check_credentials(url: &str, doing: &str) -> Result<(), Failure> {
+    if let Some(date) = Vault::check_credentials(url).doing(doing)? {
+        let warning =
+            Failure::new(format!("the credentials expire on {date}, and cold data cannot be read from then on"));
+        output::warning(&warning.hint("renew them in time, with `weft tier update`"));
+    }
+    Ok(())
 }
 
 /// Fails if a tier's new location lacks an object of the old one. Returns `false` if this machine cannot see both.

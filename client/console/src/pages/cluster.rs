@@ -77,6 +77,9 @@ pub(crate) async fn overview(State(app): State<App>, Extension(user): Extension<
             p { "Cluster " b { (state.map.name) } ": " (up) " of " (all) " nodes answer." }
             p { "Hosts that may fail without an outage: " b { (hosts_may_fail) } }
             @if let Some(age_s) = state.backup_age_s() { p { "Last backup: " b { (millis(age_s * 1000)) " ago" } } }
+            @if let Some(age_s) = state.backup_verified_age_s() {
+                p { "All backup data last verified: " b { (millis(age_s * 1000)) " ago" } }
+            }
             @if let Some(site) = state.standby_of() {
                 p {
                     "A read-only standby of site " b { (site) } ": "

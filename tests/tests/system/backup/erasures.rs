@@ -32,7 +32,7 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
     shell.fails(&format!("weft backup get $REPO {older} /v/loans/1/rows out"), "erased");
     shell.run(&format!("weft backup get $REPO {older} /v out; test ! -e out/v/loans/1; test -e out/v/loans/2/rows"));
     let damaged = format!("$REPO/backups/{newer}");
-    shell.run(&format!("cp {damaged} whole; truncate -s -1 {damaged}"));
+    shell.run(&format!("cp {damaged} whole; truncate -s -1 {damaged} $REPO/pages/{newer}"));
 
     // Without any evidence, the damaged backup is like one of Weft 0.2.1.
     let get = format!("weft backup get spare {older} /v/loans/1/rows got");

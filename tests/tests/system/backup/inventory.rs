@@ -91,7 +91,7 @@ fn described(shell: &Shell, command: &str) -> Vec<String> {
     items.into_iter().map(line).collect()
 }
 
-pub(super) fn files(shell: &Shell) -> BTreeSet<String> {
+pub(crate) fn files(shell: &Shell) -> BTreeSet<String> {
     let nodes = shell.run("echo $WEFT_CONNECT");
     let credential = shell.run("echo ${WEFT_CREDENTIAL:-}");
     let credential = Some(Path::new(&credential)).filter(|_| !credential.is_empty());

@@ -1,8 +1,9 @@
 //! Backups, standbys, and the undoing of mistakes.
 
+mod damage;
 mod erasures;
 mod handover;
-mod inventory;
+pub(crate) mod inventory;
 mod kills;
 mod repository;
 mod restore;
@@ -31,10 +32,10 @@ pub(crate) fn with_repository(shell: Shell, dir: &Path) -> Shell {
 }
 
 /// A command that runs until it is dropped.
-struct Server(Child);
+pub(crate) struct Server(Child);
 
 impl Server {
-    fn start(shell: &Shell, script: &str) -> Server {
+    pub(crate) fn start(shell: &Shell, script: &str) -> Server {
         Server(shell.command(script).stdout(Stdio::null()).spawn().unwrap())
     }
 }

@@ -1,9 +1,9 @@
 //! The commands that look after a repository, and what they say when something is wrong.
 
-use weft_tests::{Cluster, Shell, free_port, tools, wait_for};
+use weft_tests::{Cluster, Shell, wait_for};
 
 use super::inventory::files;
-use super::{Server, with_repository};
+use super::with_repository;
 
 /// A cluster with the volume `data`, and a repository that has no backup yet.
 fn start() -> (Cluster, Shell) {
@@ -64,14 +64,9 @@ fn a_wrong_key_or_a_damaged_object_is_named_and_changes_nothing() {
     shell.run(r"(printf '\xef\xbb\xbf'; sed 's/$/\r/' $WEFT_BACKUP_KEY_FILE) >mailed; weft backup list $REPO --key-file mailed");
 
     let flip = "perl -e 'open F, q(+<), shift; seek F, 60, 0; read F, $b, 1; seek F, 60, 0; print F $b ^ chr 1'";
-    for (harm, dir, cause) in [
-        (flip, "packs", "is damaged"),
-        (flip, "pages", "is damaged"),
-        (flip, "backups", "is damaged"),
-        ("truncate -s -1", "packs", "is damaged"),
-        ("rm", "packs", "is missing"),
-        ("rm", "pages", "is missing"),
-    ] {
+    for (harm, dir, cause) in
+        [(flip, "packs", "is damaged"), ("truncate -s -1", "packs", "is damaged"), ("rm", "packs", "is missing")]
+    {
         let object = shell.run(&format!("cd $REPO; name={dir}/$(ls {dir} | sed -n 1p); {harm} $name; echo $name"));
         shell.fails("weft backup verify $REPO --deep", &object);
         there.fails("weft backup restore $REPO", cause);
@@ -79,6 +74,9 @@ fn a_wrong_key_or_a_damaged_object_is_named_and_changes_nothing() {
         shell.run("cp -r intact/. $REPO");
     }
 
+    // These have spares.
+    shell.run(&format!("cd $REPO; for name in config backups/* $(ls pages/* | grep -v -e -); do {flip} $name; done"));
+    shell.fails("weft backup verify $REPO --deep", "config is damaged");
     there.run("weft backup restore $REPO");
     assert_eq!(files(&there), files(&shell));
 }
@@ -98,42 +96,4 @@ fn a_full_target_is_named_and_keeps_its_backups() {
     for expected in ["No space left on device", "1 of 1 backups are intact", "2 of 2 backups are intact"] {
         assert!(said.contains(expected), "{expected}:\n{said}");
     }
-}
-
-#[test]
-#[ignore = "long tier: installs MinIO"]
-fn a_bucket_of_minio_holds_a_repository() {
-    let (cluster, shell) = start();
-    let address = format!("127.0.0.1:{}", free_port());
-    let script = format!(
-        "mkdir -p minio/yard
-        export MINIO_ROOT_USER=yard MINIO_ROOT_PASSWORD=yard-secret MINIO_UPDATE=off MINIO_CALLHOME_ENABLE=off
-        MINIO_BROWSER=off exec minio server --quiet --certs-dir certs --address {address} minio"
-    );
-    let programs = tools::conda_package("minio-server").join("bin");
-    let _minio = Server::start(&shell.clone().with_programs(&programs), &script);
-
-    let empty = cluster.start_beside();
-    let [shell, there] = [shell, with_repository(empty.shell(), cluster.directory())].map(|shell| {
-        let variables = [
-            ("REPO", "s3://yard/some/prefix"),
-            ("AWS_ENDPOINT_URL", &format!("http://{address}")),
-            ("AWS_REGION", "us-east-1"),
-            ("AWS_ACCESS_KEY_ID", "yard"),
-            ("AWS_SECRET_ACCESS_KEY", "yard-secret"),
-        ];
-        variables.iter().fold(shell, |shell, (name, value)| shell.with(name, value))
-    });
-    wait_for("MinIO", || std::net::TcpStream::connect(&address).is_ok());
-
-    shell.run("weft backup init $REPO; weft backup create $REPO");
-    shell.fails("AWS_SECRET_ACCESS_KEY=wrong weft backup list $REPO", "SignatureDoesNotMatch");
-    shell.fails("weft backup init s3://none/prefix", "NoSuchBucket");
-    shell.run(
-        "head -c 40M /dev/urandom >large; weft put large /data/; weft rm /data/tree/3; weft backup create $REPO
-        weft backup prune $REPO --keep-last 1; weft backup verify $REPO --deep
-        weft backup get $REPO latest /data/large out; cmp large out/large",
-    );
-    there.run("weft backup restore $REPO; weft fsck --deep");
-    assert_eq!(files(&there), files(&shell));
 }

@@ -24,6 +24,7 @@ pub(super) struct StatusJson {
     hosts_may_fail: usize,
     /// `null` if the cluster has had no backup.
     backup_age_s: Option<u64>,
+    backup_verified_age_s: Option<u64>,
     /// The source, if the cluster is a standby.
     standby_of: Option<String>,
     /// `null` unless it is one, and has a complete copy.
@@ -60,6 +61,7 @@ impl StatusJson {
             healthy: health.is_healthy(),
             hosts_may_fail: state.hosts_may_fail(),
             backup_age_s: state.backup_age_s(),
+            backup_verified_age_s: state.backup_verified_age_s(),
             standby_of: state.standby_of(),
             standby_lag_s: state.standby_lag_s(),
             problems: health.blocking().map(Problem::to_string).collect(),

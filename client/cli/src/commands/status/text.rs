@@ -25,7 +25,9 @@ pub(super) fn render(state: &ClusterState, health: &Health) -> String {
     }
     out += &format!("hosts that may fail without an outage: {}\n", state.hosts_may_fail());
     if let Some(age_s) = state.backup_age_s() {
+        let verified = state.backup_verified_age_s().map(|age_s| format!("{} ago", human::millis(age_s * 1000)));
         out += &format!("last backup: {} ago\n", human::millis(age_s * 1000));
+        out += &format!("all backup data last verified: {}\n", verified.as_deref().unwrap_or("never"));
     }
     if let Some(site) = state.standby_of() {
         let lag = state.standby_lag_s().map(|lag_s| format!("at most {} behind", human::millis((lag_s + 1) * 1000)));

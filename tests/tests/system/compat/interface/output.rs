@@ -370,6 +370,7 @@ fn backups(survey: &mut Survey, shell: &Shell, home: &Cluster) {
         ("backup create", "$REPO"),
         ("backup list", "$REPO"),
         ("backup verify", "$REPO"),
+        ("backup heal", "$REPO"),
         ("backup prune", "$REPO --keep-last 1"),
         ("backup get", "$REPO latest /inputs got"),
     ];

@@ -1,4 +1,6 @@
-//! `weft backup init|create|list|verify|prune|restore|get`.
+//! `weft backup init|create|list|verify|prune|restore|get|heal`.
+
+mod damage;
 
 use std::ffi::OsStr;
 use std::fmt::Display;
@@ -10,16 +12,13 @@ use serde_json::{Value, json};
 use weft_backup::{Amended, Backup, Error, Key, Repository, Retention, Store, Transfer};
 use weft_dataops::governance::strict;
 
-use crate::args::{BackupCommand, ConnectArgs, KeepArgs, PaceArgs, RepositoryArgs};
+use crate::args::{BackupCommand, ConnectArgs, KeepArgs, PaceArgs, RepositoryArgs, SkipArgs};
 use crate::connect::{close, connect, connect_fs};
 use crate::failure::{Doing, Failure};
 use crate::path::{ClusterPath, escape_path};
 use crate::progress::Progress;
 use crate::table::{Align, Table};
 use crate::{human, output};
-
-const REPAIR_HINT: &str = "put back a copy of it. Or delete it and run `weft backup create`, which stores again what the \
-                           cluster still has. `weft backup prune` repairs an index";
 
 const AFTER_AMENDMENT: &str = "\
 other access keys work as before; each user needs a new credential: weft user renew NAME --out FILE, or weft login
@@ -31,18 +30,27 @@ repeat the erasures and revocations that came after the newest backup";
 pub(crate) async fn run(to: &ConnectArgs, command: BackupCommand, json: bool) -> Result<(), Failure> {
     match command {
         BackupCommand::Init(at) => init(&at, json).await,
-        BackupCommand::Create { repository, pace } => create(to, &open(&repository).await?, &pace, json).await,
+        BackupCommand::Create { repository, pace } => {
+            warn_of_own_mount(&repository);
+            create(to, &open(&repository).await?, &pace, json).await
+        }
         BackupCommand::List(at) => list(&open(&at).await?, json).await,
-        BackupCommand::Verify { repository, deep, pace } => verify(&open(&repository).await?, deep, &pace, json).await,
+        BackupCommand::Verify { repository, deep, share, pace } => {
+            let share = share.unwrap_or(if deep { 1.0 } else { 0.0 });
+            damage::verify(to, &open(&repository).await?, share, &pace, json).await
+        }
+        BackupCommand::Heal { repository, deep, dry_run, pace } => {
+            damage::heal(to, &open(&repository).await?, deep, dry_run, &pace, json).await
+        }
         BackupCommand::Prune { repository, keep, dry_run, pace } => {
             let retention = retention(keep)?;
             prune(&open(&repository).await?, &retention, dry_run, &pace, json).await
         }
-        BackupCommand::Restore { repository, id, skip_unreadable, pace } => {
-            restore(to, &open(&repository).await?, &id, skip_unreadable, &pace, json).await
+        BackupCommand::Restore { repository, id, skip, pace } => {
+            restore(to, &open(&repository).await?, &id, skipping(&pace, &skip), json).await
         }
-        BackupCommand::Get { repository, id, path, dir, skip_unreadable, pace } => {
-            get(&open(&repository).await?, &id, &path, &dir, skip_unreadable, &pace, json).await
+        BackupCommand::Get { repository, id, path, dir, skip, pace } => {
+            get(&open(&repository).await?, &id, &path, &dir, skipping(&pace, &skip), json).await
         }
     }
 }
@@ -86,6 +94,10 @@ fn transfer(pace: &PaceArgs) -> Transfer {
     Transfer::default().reporting(Arc::new(Progress::new(pace.quiet))).limited(bytes_per_s)
 }
 
+fn skipping(pace: &PaceArgs, skip: &SkipArgs) -> Transfer {
+    transfer(pace).skipping_unreadable(skip.skip_unreadable).skipping_damaged(skip.skip_damaged)
+}
+
 async fn open(at: &RepositoryArgs) -> Result<Repository, Failure> {
     let key = Key::read(&at.key_file).doing("read the key")?;
     let open = async { Repository::open(Store::open(&at.location, at.instance_credentials)?, &key).await };
@@ -95,6 +107,7 @@ async fn open(at: &RepositoryArgs) -> Result<Repository, Failure> {
 async fn init(at: &RepositoryArgs, json: bool) -> Result<(), Failure> {
     let doing = "make the repository";
     check_places(at)?;
+    warn_of_own_mount(at);
     let store = Store::create(&at.location, at.instance_credentials).doing(doing)?;
     Repository::check_absent(&store).await.doing(doing)?;
 
@@ -131,6 +144,23 @@ fn check_places(at: &RepositoryArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+/// It may be the mount of another cluster, so it is not refused.
+fn warn_of_own_mount(at: &RepositoryArgs) {
+    for (what, path) in [("repository", Store::directory_of(&at.location)), ("key", Some(at.key_file.as_path()))] {
+        let Some(path) = path.and_then(|path| std::path::absolute(path).ok()) else { continue };
+        if weft_fuse::is_in_weft_mount(&path) {
+            let why = format!("the {what} {} is in a Weft mount, and is lost with that cluster", escape_path(&path));
+            output::warning(&Failure::new(why).hint("keep it on storage that does not depend on the cluster"));
+        }
+    }
+}
+
+/// The volumes that were deleted but kept, as `weft backup get` takes them.
+fn deleted_volumes(backup: &Backup) -> Vec<String> {
+    let deleted = backup.cluster.volumes.iter().filter(|volume| volume.is_retained());
+    deleted.map(|volume| format!("{}@{}", volume.name, volume.id)).collect()
+}
+
 fn volume_names(backup: &Backup) -> Vec<&str> {
     backup.cluster.volumes.iter().filter(|volume| !volume.deleting).map(|volume| volume.name.as_str()).collect()
 }
@@ -142,6 +172,8 @@ fn backup_json(backup: &Backup) -> Value {
         "cluster": backup.cluster.name,
         "cluster_id": format!("{:06x}", backup.cluster.site.0),
         "volumes": volume_names(backup),
+        "deleted_volumes": deleted_volumes(backup),
+        "complete": backup.unread_chunks == 0,
         "bytes": backup.bytes,
         "added_bytes": backup.added_bytes,
     })
@@ -149,17 +181,37 @@ fn backup_json(backup: &Backup) -> Value {
 
 async fn create(to: &ConnectArgs, repository: &Repository, pace: &PaceArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let backup = repository.create(&client, &transfer(pace)).await.doing("back up the cluster")?;
+    let transfer = transfer(pace);
+    let created = repository.create(&client, &transfer).await;
+    let damaged = damage::paths(&transfer);
+    drop(transfer);
 
+    let (backup, gap) = match created {
+        Err(Error::Incomplete { backup, cause, may_pass }) => (*backup, Some((cause, may_pass))),
+        created => (created.doing("back up the cluster")?, None),
+    };
     let text = format!(
-        "backup {} is complete: {} (volumes: {}), of which {} were added to the repository",
+        "backup {} is {}: {} (volumes: {}), of which {} were added to the repository",
         backup.id,
+        if gap.is_some() { "incomplete" } else { "complete" },
         human::bytes(backup.bytes),
         volume_names(&backup).len(),
         human::bytes(backup.added_bytes)
     );
-    output::done(json, backup_json(&backup), text)?;
-    close(&client).await
+    let mut value = backup_json(&backup);
+    value["damaged_paths"] = json!(damaged);
+    output::done(json, value, text)?;
+    close(&client).await?;
+
+    let Some((cause, may_pass)) = gap else { return Ok(()) };
+    let (hint, failure) = match may_pass {
+        true => ("bring that back or accept its loss, and run this again", Failure::incomplete()),
+        false => {
+            ("run `weft backup heal` with a repository that has the data, or replace the files", Failure::damaged())
+        }
+    };
+    let _ = damage::report(&damaged, &format!("the backup has all but these files: {cause}"), hint);
+    Err(failure)
 }
 
 async fn list(repository: &Repository, json: bool) -> Result<(), Failure> {
@@ -199,28 +251,17 @@ async fn list(repository: &Repository, json: bool) -> Result<(), Failure> {
         ]);
     }
 
-    output::bytes(table.render().as_bytes()).and(outcome)
-}
-
-async fn verify(repository: &Repository, deep: bool, pace: &PaceArgs, json: bool) -> Result<(), Failure> {
-    let verified = repository.verify(deep, &transfer(pace)).await.doing("verify the backups")?;
-
-    let all = verified.intact.len() + verified.damaged.len();
-    let mut text = format!("{} of {all} backups are intact", verified.intact.len());
-    if !deep {
-        text += ", by the names and sizes of their objects; --deep reads them";
+    let mut text = table.render();
+    for backup in &backups {
+        let deleted = deleted_volumes(backup);
+        if backup.unread_chunks > 0 {
+            text += &format!("backup {} is incomplete: `weft backup verify` lists its damaged files\n", backup.id);
+        }
+        if !deleted.is_empty() {
+            text += &format!("backup {} also has deleted volumes: {}\n", backup.id, deleted.join(", "));
+        }
     }
-    text.extend(verified.damaged.iter().map(|id| format!("\nbackup {id} cannot be restored")));
-
-    let value =
-        json!({ "intact": verified.intact, "damaged": verified.damaged, "faults": verified.faults, "deep": deep });
-    output::done(json, value, text)?;
-
-    let Some(last) = verified.faults.last() else { return Ok(()) };
-    for fault in &verified.faults {
-        output::failure(&if fault == last { Failure::new(fault).hint(REPAIR_HINT) } else { Failure::new(fault) });
-    }
-    Err(Failure::damaged())
+    output::bytes(text.as_bytes()).and(outcome)
 }
 
 fn retention(keep: KeepArgs) -> Result<Retention, Failure> {
@@ -259,15 +300,13 @@ async fn restore(
     to: &ConnectArgs,
     repository: &Repository,
     id: &str,
-    skip_unreadable: bool,
-    pace: &PaceArgs,
+    transfer: Transfer,
     json: bool,
 ) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let restored = repository
-        .restore(&client, id, &transfer(pace).skipping_unreadable(skip_unreadable))
-        .await
-        .doing("restore the backup")?;
+    let restored = damage::refused(repository.restore(&client, id, &transfer).await, "restore the backup", &transfer)?;
+    let damaged = damage::paths(&transfer);
+    drop(transfer);
     let backup = &restored.backup;
 
     if let Some((name, before, now)) = restored.fewer_replicas.first() {
@@ -297,11 +336,16 @@ async fn restore(
         text.extend(withdrawn.strict.iter().map(|policy| format!("\n  made strict: policy {policy}")));
         text += &format!("\n  revoked access keys: {}; revoked grants: {}", withdrawn.keys, withdrawn.grants);
     }
+    let deleted = deleted_volumes(backup);
+    if !deleted.is_empty() {
+        text += &format!("\nthe deleted volumes are kept for `weft volume undelete`: {}", deleted.join(", "));
+    }
     if backup.cluster.has_users {
         text += &format!("\n{}", if by.is_empty() { super::standby::AFTERWARDS } else { AFTER_AMENDMENT });
     }
 
     let mut value = backup_json(backup);
+    value["damaged_paths"] = json!(damaged);
     value["later"] = json!({
         "applied": by,
         "skipped": skipped,
@@ -321,7 +365,12 @@ async fn restore(
         due.extend(uncovered.into_iter().map(|(policy, _)| policy));
     }
     close(&client).await?;
-    Box::pin(cover(to, &due)).await
+    let covered = Box::pin(cover(to, &due)).await;
+
+    let hint =
+        "`weft backup heal` mends them from another repository. Of a volume, `weft backup get` may save some files";
+    let reported = damage::report(&damaged, "all else is restored, but reading these files fails", hint);
+    covered.and(reported)
 }
 
 /// Restricts the restored results that no later backup has.
@@ -358,15 +407,15 @@ async fn get(
     id: &str,
     path: &ClusterPath,
     dir: &Path,
-    skip_unreadable: bool,
-    pace: &PaceArgs,
+    transfer: Transfer,
     json: bool,
 ) -> Result<(), Failure> {
     let from = Path::new(OsStr::from_bytes(path.as_bytes()));
-    let got = repository
-        .get(id, from, dir, &Arc::new(transfer(pace).skipping_unreadable(skip_unreadable)))
-        .await
-        .doing(format!("get {path}"))?;
+    let transfer = Arc::new(transfer);
+    let got = damage::refused(repository.get(id, from, dir, &transfer).await, &format!("get {path}"), &transfer)?;
+    let damaged = damage::paths(&transfer);
+    drop(transfer);
+
     warn_of_unapplied(&got.amended);
     for erased in &got.erased {
         output::warning(&Failure::new(format!("{} was erased, and is left out", escape_path(erased))));
@@ -381,5 +430,8 @@ async fn get(
     let copy = escape_path(&got.path);
     let text =
         format!("copied {path} of backup {} to {copy}: {} (files: {})", got.backup, human::bytes(got.bytes), got.files);
-    output::done(json, json!({ "id": got.backup, "path": copy, "files": got.files, "bytes": got.bytes }), text)
+    let value =
+        json!({ "id": got.backup, "path": copy, "files": got.files, "bytes": got.bytes, "damaged_paths": damaged });
+    output::done(json, value, text)?;
+    damage::report(&damaged, "the damaged files were left out", "another backup may have them")
 }
