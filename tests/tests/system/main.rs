@@ -50,6 +50,7 @@ mod sharing;
 mod sites;
 mod slow_disks;
 mod snapshots;
+mod stores;
 mod stream_failover;
 mod strict_policies;
 mod strict_reach;
