@@ -81,12 +81,13 @@ impl Advance {
 }
 
 impl Group {
-    /// Moves the counters on, if that is due and the feature level allows it.
+    /// Moves the counters on, if that is due and the feature level allows it. A group that applies an image cannot be
+    /// read and gives out no ids, so it stays due: the steps that finish the image must get through.
     ///
     /// # Errors
     /// `NotLeader`; `Busy` if the outcome is not known yet.
     pub(crate) async fn advance_ids(&self) -> Result<(), Refusal> {
-        if !self.advance().is_due() || self.cluster_level() < FeatureLevel::RECOVERY {
+        if !self.advance().is_due() || self.cluster_level() < FeatureLevel::RECOVERY || self.applies_image() {
             return Ok(());
         }
 

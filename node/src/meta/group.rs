@@ -469,6 +469,10 @@ impl Group {
         self.id != GroupId::SYSTEM && mode == Mode::Applying
     }
 
+    pub(super) fn applies_image(&self) -> bool {
+        self.is_applying(self.machine.mode())
+    }
+
     /// Whether only an import changes the group's volumes, so that there is no background work on them.
     pub(crate) fn is_frozen(&self) -> bool {
         self.machine.mode() != Mode::Open

@@ -3,6 +3,7 @@
 mod clients;
 mod cluster;
 mod force_recovery;
+mod images;
 mod leases;
 mod members;
 mod proposals;
