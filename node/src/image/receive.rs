@@ -65,6 +65,7 @@ impl Images {
                     Ok(ReferencedChunk { chunk, pg: pg.id, len })
                 };
                 let chunks = chunks.into_iter().map(place).collect::<Result<_, Refusal>>()?;
+                group.losses().suspect(space);
                 step(group, ImageStep::Receive { round, space, chunks }).await.map(|_| ImageReply::Done)
             }
             ImageAsk::Continuity => Ok(ImageReply::Continuity(group.watches().continuity(self.copier.rng.roll()))),

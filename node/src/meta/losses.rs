@@ -36,6 +36,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct Losses {
     walks: Mutex<BTreeMap<SpaceId, Walk>>,
+    /// The spaces that an image has brought with lost chunks. Their first walk does not wait.
+    suspected: Mutex<BTreeSet<SpaceId>>,
     /// In a standby's system group: the spaces with chunks that the source has lost too.
     shared: Mutex<BTreeSet<SpaceId>>,
     /// When the standby was first seen to have taken over.
@@ -51,6 +53,10 @@ impl Losses {
     /// The spaces that are known to have lost chunks.
     pub(crate) fn spaces(&self) -> Vec<SpaceId> {
         self.walks.lock().iter().filter(|(_, walk)| walk.has_loss).map(|(space, _)| *space).collect()
+    }
+
+    pub(crate) fn suspect(&self, space: SpaceId) {
+        self.suspected.lock().insert(space);
     }
 
     pub(crate) fn shared(&self) -> BTreeSet<SpaceId> {
@@ -127,7 +133,7 @@ impl Finder {
         let mut due = Vec::new();
         for space in spaces {
             let walk = walks.entry(space).or_insert_with(|| Walk { due: Some(first), ..Walk::default() });
-            if restarts {
+            if group.losses().suspected.lock().remove(&space) || restarts {
                 walk.after = None;
                 walk.due = Some(now);
             }
