@@ -12,7 +12,7 @@ use weft_core::level::FeatureLevel;
 use weft_core::name::Name;
 use weft_core::namespace::inode::SlotRef;
 use weft_core::namespace::query::Found;
-use weft_core::refusal::Refusal;
+use weft_core::refusal::{Reason, Refusal};
 use weft_core::site;
 
 use crate::ClusterMap;
@@ -274,7 +274,10 @@ impl Client {
         let volume = self.volume(name).await?;
         tokio::select! {
             biased;
-            checked = self.check_no_clones(&volume) => checked?,
+            checked = self.check_no_clones(&volume) => match checked {
+                Err(Error::Refused(refusal)) if refusal.reason() == Reason::RecordsLost => {}
+                checked => checked?,
+            },
             () = self.wait_for_lost_records(volume.id()) => {}
         }
 

@@ -173,8 +173,8 @@ fn time_unknown() -> Error {
 }
 
 impl Client {
-    /// Returns only if the cluster reports that a volume has lost its records. Requests to such a volume time out, so
-    /// race them against this.
+    /// Returns only if the cluster reports that a volume has lost its records. Requests to such a volume fail with
+    /// [`Reason::RecordsLost`](crate::Reason::RecordsLost), but time out on nodes of Weft 0.2.1: race them against this.
     pub async fn wait_for_lost_records(&self, volume: VolumeId) {
         loop {
             tokio::time::sleep(REPORT_TIMEOUT).await;

@@ -5,7 +5,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use weft_core::ids::{GroupId, NodeId};
-use weft_core::refusal::Refusal;
+use weft_core::refusal::{Reason, Refusal};
 
 use crate::client::Shared;
 use crate::error::{Error, Result};
@@ -45,6 +45,7 @@ fn next(refusal: &Refusal, ambiguous: &mut bool) -> Next {
         Refusal::NotLeader { leader: None, .. } | Refusal::NotServed { .. } | Refusal::WrongRecipient { .. } => {
             Next::Elsewhere
         }
+        _ if refusal.reason() == Reason::RecordsLost => Next::Refused,
         Refusal::Unknown { .. } | Refusal::DiskFailed { .. } if !refusal.is_offline() => {
             *ambiguous = true;
             Next::Elsewhere

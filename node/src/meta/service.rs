@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 use weft_core::access::guard;
 use weft_core::entry::Command;
 use weft_core::governance::audit::Origin;
-use weft_core::ids::{ClientId, GroupId, Ino, PrincipalId, VolumeId};
+use weft_core::ids::{ClientId, GroupId, Ino, PrincipalId, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::{LEASE_MS, MAX_WRITE_LEASES};
 use weft_core::machine;
@@ -24,7 +24,7 @@ use weft_core::namespace::lock::{self, LockRequest};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
-use weft_core::refusal::Refusal;
+use weft_core::refusal::{Reason, Refusal};
 use weft_core::site::{MapIndex, ROOT_VOLUME, Volume, tenant};
 use weft_core::storage::{Directory, junctions};
 use weft_core::view::{View, ViewError};
@@ -45,7 +45,7 @@ use super::write_back::{admit_held, with_denied};
 use crate::cancel::shield;
 use crate::governance::{self, Enforcer};
 use crate::map::SharedMap;
-use crate::site::trash;
+use crate::site::{findings, trash};
 use crate::storage::Storage;
 use crate::trust::{Audit, KeyStore, auth};
 use weft_core::namespace::snapshot;
@@ -584,12 +584,33 @@ impl MetaService {
             Some(user) => Command::OwnSession { client, space, owner: user.principal.id },
             None => Command::OpenSession { client, space },
         };
-        group.propose_within(None, command, limit(&envelope)).await?;
+        match group.propose_within(None, command, limit(&envelope)).await {
+            Err(refusal @ Refusal::NotServed { .. }) => {
+                return Err(self.lost_records(&group, space).unwrap_or(refusal));
+            }
+            opened => opened?,
+        };
         group.sessions().lock().seen((envelope.client, envelope.space), Instant::now());
         group.sessions().lock().identify((client, space), identity);
         let keepalive_ms = u32::try_from(self.groups.settings().keepalive_ms).unwrap_or(u32::MAX);
         let capability = self.capability(&who, &group, &envelope)?;
         Ok(pb::OpenSessionReply { keepalive_ms, capability, level: group.level()?.0 })
+    }
+
+    /// The final error for a space that its group will never serve, so that the client does not wait for it.
+    fn lost_records(&self, group: &Group, space: SpaceId) -> Option<Refusal> {
+        if group.is_frozen() {
+            return None;
+        }
+
+        let map = self.groups.map().get();
+        let lost = findings::volumes_without_records(group, &map);
+        let volume = lost.into_iter().filter_map(|id| map.volume(id)).find(|volume| volume.space == space)?;
+        let why = format!(
+            "the metadata of volume {} is lost: delete the volume, and get its files from a backup or a mirror",
+            volume.name
+        );
+        Some(Refusal::new(Reason::RecordsLost, why))
     }
 
     async fn end(&self, who: Who, wire: pb::EndSessionRequest) -> Result<pb::EndSessionReply, Refusal> {

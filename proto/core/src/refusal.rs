@@ -379,7 +379,11 @@ pub enum Refusal {
 }
 
 fn disk_failure(why: &str) -> String {
-    why.strip_prefix(Reason::Offline.opening()).map_or_else(|| format!("disk failure: {why}"), String::from)
+    let stands_alone = |reason: Reason| why.strip_prefix(reason.opening());
+    [Reason::Offline, Reason::RecordsLost]
+        .into_iter()
+        .find_map(stands_alone)
+        .map_or_else(|| format!("disk failure: {why}"), String::from)
 }
 
 /// Errno values of Linux, so that the crate needs no libc.

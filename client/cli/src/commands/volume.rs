@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde_json::json;
 use weft_client::releases::HeldReleases;
-use weft_client::{Cred, Error, Refusal, Volume, VolumeState, site};
+use weft_client::{Cred, Error, Reason, Refusal, Volume, VolumeState, site};
 use weft_dataops::governance::tenants;
 use weft_proto::convert::parse_volume_name;
 
@@ -287,10 +287,16 @@ async fn delete(to: &ConnectArgs, name: &str, how: Deletion, json: bool) -> Resu
         volume => volume.doing(&doing)?,
     };
 
-    let (means, held, is_lost) = tokio::select! {
-        means = check_deletion(&volume, discard_releases, !yes, &doing) => (means?, held_releases(discard_releases), false),
-        () = client.wait_for_lost_records(volume.id()) => ("its records are lost already".into(), HeldReleases::Discard, true),
+    let means = tokio::select! {
+        means = check_deletion(&volume, discard_releases, !yes, &doing) => match means {
+            Err(failure) if failure.reason() == Reason::RecordsLost => None,
+            means => Some(means?),
+        },
+        () = client.wait_for_lost_records(volume.id()) => None,
     };
+    let is_lost = means.is_none();
+    let held = held_releases(discard_releases || is_lost);
+    let means = means.unwrap_or_else(|| "its records are lost already".into());
 
     // If it cannot be asked, the deletion fails for the same reason.
     let retains = !now && !is_lost && client.trash().await.map_or(true, |trash| !trash.retention.is_zero());

@@ -56,6 +56,8 @@ macro_rules! reasons {
 reasons! {
     /// EIO: the data is in a tier or at another site, which does not supply it.
     Offline => DiskFailed { why: "offline: " },
+    /// EIO: the volume's metadata group has no records of it, after an accepted loss or a restore that left it out.
+    RecordsLost => DiskFailed { why: "lost records: " },
     /// EINVAL: the node cannot be removed, because it has the only complete replica of a placement group.
     LastReplica => Invalid { why: "last replica: " },
     /// EBUSY: the request was routed by a cluster map from before the volume left its slot. Fetch the map, and retry.

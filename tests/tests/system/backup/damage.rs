@@ -44,6 +44,7 @@ fn a_flipped_bit_costs_a_restore_one_file_and_another_repository_heals_it() {
     assert!(refusal.contains("--skip-damaged") && damaged(&refusal) == [lost], "{refusal}");
     assert_eq!(damaged(&exits(&there, 3, "weft backup restore $REPO --skip-damaged")), [lost]);
 
+    wait_for("the status to show the loss", || has_problem(&new, "chunks_lost"));
     there.fails(&format!("weft cat /{lost}"), "is lost");
     assert_eq!(damaged(&exits(&there, 3, "weft backup create $REPO")), [lost]);
     wait_for("the warning", || has_problem(&new, "backup_incomplete"));
@@ -127,6 +128,7 @@ fn a_volume_that_has_lost_its_records_is_left_out_of_a_restore() {
     there.fails("weft backup restore $REPO", "--skip-damaged");
     assert_eq!(damaged(&exits(&there, 3, "weft backup restore $REPO --skip-damaged")), ["bad"]);
     assert_eq!(damaged(&exits(&there, 3, "weft backup create $REPO")), ["bad"]);
+    there.fails("weft ls /bad", "the metadata of volume bad is lost");
     there.run("weft cat /good/f | cmp - $OLD/f; weft volume delete bad --yes --now");
     new.wait_healthy();
 }
