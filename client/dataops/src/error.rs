@@ -163,6 +163,10 @@ pub(crate) fn visible<T>(result: Result<T>) -> Result<Option<T>> {
             tracing::warn!("left out of a search: {why}");
             Ok(None)
         }
+        Err(error) if error.reason() == Reason::RecordsLost => {
+            tracing::warn!("left out of a search: {error}");
+            Ok(None)
+        }
         Err(error) if error.is_denied() || error.is_absent() || error.is_bad_path() => Ok(None),
         Err(error) if matches!(error.refusal(), Some(Refusal::NoVolume { .. })) => Ok(None),
         result => result.map(Some),

@@ -3,7 +3,7 @@
 use futures::TryStreamExt;
 use s3s::{S3Result, s3_error};
 use weft_client::fs::{Fs, WalkOptions};
-use weft_client::{Attr, Caller, Ino, Kind, Name, Resolved};
+use weft_client::{Attr, Caller, Ino, Kind, Name, Reason, Resolved};
 
 use crate::error::{OrS3, custom};
 use crate::key::UPLOADS;
@@ -29,9 +29,13 @@ pub(crate) async fn list(fs: &Fs, buckets: &str) -> S3Result<Vec<(String, Attr)>
         if entry.kind() == Kind::Directory
             && let Ok(name) = str::from_utf8(entry.name().as_bytes())
             && is_name(name)
-            && let Some(attr) = entry.metadata().await.found()?
         {
-            found.push((name.into(), attr));
+            let attr = match entry.metadata().await {
+                // The bucket exists, and each request to it names the loss.
+                Err(error) if error.reason() == Reason::RecordsLost => fs.metadata(buckets).await,
+                attr => attr,
+            };
+            found.extend(attr.found()?.map(|attr| (name.into(), attr)));
         }
     }
     Ok(found)

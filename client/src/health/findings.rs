@@ -19,8 +19,9 @@ pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
     for (node, findings) in &state.findings {
         check_node(state, *node, findings, problems);
 
-        let lost = findings.volumes_without_records.iter().filter_map(|id| name(*id));
-        problems.extend(lost.map(|volume| Problem::VolumeWithoutRecords { volume }));
+        let lost = findings.volumes_without_records.iter().filter_map(|id| state.map.volume(*id));
+        let lost = lost.filter(|volume| !volume.deleting || volume.is_retained());
+        problems.extend(lost.map(|volume| Problem::VolumeWithoutRecords { volume: volume.name.clone() }));
 
         let damaged = findings.spaces_with_lost_chunks.iter().filter_map(|space| spaces.get(space));
         problems.extend(damaged.map(|volume| Problem::ChunksLost { volume: volume.name.clone() }));

@@ -237,7 +237,9 @@ impl Problem {
                 "delete `set-aside` in its data directory once you are sure that nothing is missing; until then, raise \
                  `weft cluster retention` to keep the chunks that only it references"
             }
-            VolumeWithoutRecords { .. } => "delete the volume, and restore it from a mirror",
+            VolumeWithoutRecords { .. } => {
+                "run `weft volume delete NAME --now`, and get its files from a backup or a mirror"
+            }
             VolumeLarge { .. } => "put further data into a new volume: `weft volume create NAME --own-group --at PATH`",
             DerivedDataOpen { .. } => "if this lasts, as a governor of this site, run `weft policy set NAME --strict`",
             SecretWithLeaver { .. } => "revoke the service user and add it again, which keeps its name and its files",

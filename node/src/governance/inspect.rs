@@ -19,6 +19,7 @@ use weft_core::view::{View, ViewError};
 use super::leader::malformed;
 use super::{Enforcer, Request};
 use crate::meta::Group;
+use crate::site::findings;
 
 /// The most inodes of one request.
 pub(super) const MAX_INSPECTED: usize = 1024;
@@ -63,6 +64,14 @@ impl Enforcer {
 
 impl Request<'_> {
     pub(crate) async fn answer(&self, group: &Arc<Group>, given: &Cred, ask: &Bytes) -> Result<GovernAnswer, Refusal> {
+        let lost = || findings::lost_records(group, &self.enforcer.map.get(), |volume| volume.id == self.volume);
+        self.dispatch(group, given, ask).await.map_err(|refusal| match refusal {
+            Refusal::NoVolume { .. } => lost().unwrap_or(refusal),
+            refusal => refusal,
+        })
+    }
+
+    async fn dispatch(&self, group: &Arc<Group>, given: &Cred, ask: &Bytes) -> Result<GovernAnswer, Refusal> {
         let cred = &self.confined(given);
         match VolumeAsk::decode(ask).map_err(malformed)? {
             VolumeAsk::Inspect(inos) => {

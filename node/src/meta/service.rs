@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 use weft_core::access::guard;
 use weft_core::entry::Command;
 use weft_core::governance::audit::Origin;
-use weft_core::ids::{ClientId, GroupId, Ino, PrincipalId, SpaceId, VolumeId};
+use weft_core::ids::{ClientId, GroupId, Ino, PrincipalId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::{LEASE_MS, MAX_WRITE_LEASES};
 use weft_core::machine;
@@ -24,7 +24,7 @@ use weft_core::namespace::lock::{self, LockRequest};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
-use weft_core::refusal::{Reason, Refusal};
+use weft_core::refusal::Refusal;
 use weft_core::site::{MapIndex, ROOT_VOLUME, Volume, tenant};
 use weft_core::storage::{Directory, junctions};
 use weft_core::view::{View, ViewError};
@@ -586,7 +586,8 @@ impl MetaService {
         };
         match group.propose_within(None, command, limit(&envelope)).await {
             Err(refusal @ Refusal::NotServed { .. }) => {
-                return Err(self.lost_records(&group, space).unwrap_or(refusal));
+                let map = self.groups.map().get();
+                return Err(findings::lost_records(&group, &map, |volume| volume.space == space).unwrap_or(refusal));
             }
             opened => opened?,
         };
@@ -595,22 +596,6 @@ impl MetaService {
         let keepalive_ms = u32::try_from(self.groups.settings().keepalive_ms).unwrap_or(u32::MAX);
         let capability = self.capability(&who, &group, &envelope)?;
         Ok(pb::OpenSessionReply { keepalive_ms, capability, level: group.level()?.0 })
-    }
-
-    /// The final error for a space that its group will never serve, so that the client does not wait for it.
-    fn lost_records(&self, group: &Group, space: SpaceId) -> Option<Refusal> {
-        if group.is_frozen() {
-            return None;
-        }
-
-        let map = self.groups.map().get();
-        let lost = findings::volumes_without_records(group, &map);
-        let volume = lost.into_iter().filter_map(|id| map.volume(id)).find(|volume| volume.space == space)?;
-        let why = format!(
-            "the metadata of volume {} is lost: delete the volume, and get its files from a backup or a mirror",
-            volume.name
-        );
-        Some(Refusal::new(Reason::RecordsLost, why))
     }
 
     async fn end(&self, who: Who, wire: pb::EndSessionRequest) -> Result<pb::EndSessionReply, Refusal> {

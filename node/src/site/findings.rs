@@ -10,7 +10,8 @@ use weft_core::ids::{GroupId, VolumeId};
 use weft_core::image::backups::{self, RepositoryReport};
 use weft_core::image::import::{self, Import, Supplier};
 use weft_core::machine;
-use weft_core::site::{ClusterMap, tolerance, trust};
+use weft_core::refusal::{Reason, Refusal};
+use weft_core::site::{ClusterMap, ROOT_VOLUME, Volume, tolerance, trust};
 use weft_proto::pb;
 
 use crate::meta::{Group, Groups};
@@ -45,6 +46,9 @@ pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &C
         findings.stalled_replicas.extend(stalled.map(|node| pb::StalledReplica { group: group.id().0, node: node.0 }));
         let inherited = group.losses().inherited(group.is_frozen());
         findings.spaces_with_lost_chunks.extend(inherited.iter().map(|space| space.0));
+        if group.consensus().has_applied_own_term() {
+            findings.volumes_without_records.extend(volumes_without_records(&group, map).iter().map(|id| id.0));
+        }
         if group.is_frozen() {
             continue;
         }
@@ -59,9 +63,6 @@ pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &C
         }
         findings.spaces_with_lost_chunks.extend(group.losses().spaces().iter().map(|space| space.0));
         findings.relocations.extend(group.relocations().report(map, group.id()));
-        if group.consensus().has_applied_own_term() {
-            findings.volumes_without_records.extend(volumes_without_records(&group, map).iter().map(|id| id.0));
-        }
     }
 
     findings.spaces_with_lost_chunks.sort_unstable();
@@ -85,9 +86,23 @@ fn import_report(import: Import) -> pb::ImportReport {
     pb::ImportReport { site, current, trouble: import.trouble.unwrap_or_default() }
 }
 
+/// The final error for a request to one of [`volumes_without_records`], so that its client neither waits nor takes the
+/// volume for deleted.
+pub(crate) fn lost_records(group: &Group, map: &ClusterMap, is_wanted: impl Fn(&Volume) -> bool) -> Option<Refusal> {
+    let mut lost = volumes_without_records(group, map).into_iter().filter_map(|id| map.volume(id));
+    let name = &lost.find(|volume| is_wanted(volume))?.name;
+    let remedy =
+        format!("delete it with `weft volume delete {name} --now`, and get its files from a backup or a mirror");
+    Some(Refusal::new(Reason::RecordsLost, format!("the metadata of volume {name} is lost: {remedy}")))
+}
+
 /// The volumes that the map places in a group, and that the group's records know nothing of.
 pub(crate) fn volumes_without_records(group: &Group, map: &ClusterMap) -> Vec<VolumeId> {
-    let placed = map.volumes.iter().filter(|volume| volume.group == group.id() && volume.is_live());
+    // An import leaves the cluster's own root volume in the map until its last step.
+    let is_replaced = |volume: &Volume| group.is_frozen() && volume.name == ROOT_VOLUME;
+    let has_records = |volume: &Volume| (volume.is_live() || volume.is_retained()) && !is_replaced(volume);
+
+    let placed = map.volumes.iter().filter(|volume| volume.group == group.id() && has_records(volume));
     let is_missing = |id: &VolumeId| group.read_local(|view| machine::knows_volume(view, *id)) == Ok(false);
     placed.map(|volume| volume.id).filter(is_missing).collect()
 }

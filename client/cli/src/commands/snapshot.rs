@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde_json::json;
 use weft_client::{
-    ChangeKind, Client, Cred, Difference, Differences, Error, Kind, Name, Refusal, Schedule, Snapshot, Volume,
+    ChangeKind, Client, Cred, Difference, Differences, Error, Kind, Name, Reason, Refusal, Schedule, Snapshot, Volume,
 };
 use weft_core::namespace::snapshot::parse_pin_name;
 
@@ -220,6 +220,7 @@ async fn of_all_volumes(client: &Client, cred: &Cred) -> Result<Vec<(String, Sna
         let snapshots = async { client.volume_by_id(known.id).await?.snapshots(cred).await };
         match snapshots.await {
             Ok(snapshots) => found.extend(snapshots.into_iter().map(|snapshot| (known.name.clone(), snapshot))),
+            Err(error) if error.reason() == Reason::RecordsLost => output::note(format!("warning: {error}")),
             Err(error) if is_skipped(&error) => {
                 tracing::debug!(volume = %known.name, %error, "skipping the volume's snapshots");
             }

@@ -88,19 +88,25 @@ pub(super) async fn standby(to: &ConnectArgs, args: StandbyArgs, json: bool) -> 
 /// Lists the files whose data the source could not supply, or else their volumes.
 async fn warn_of_lost_files(client: &Client) -> BTreeSet<String> {
     let problems = health::gather(client).await.map(|state| health::judge(&state).problems).unwrap_or_default();
-    let volume = |problem| if let Problem::ChunksLost { volume } = problem { Some(volume) } else { None };
-    let volumes: Vec<String> = problems.into_iter().filter_map(volume).collect();
-    if volumes.is_empty() {
-        return BTreeSet::new();
+    let mut volumes = Vec::new();
+    let mut paths = BTreeSet::new();
+    for problem in problems {
+        match problem {
+            Problem::ChunksLost { volume } => volumes.push(volume),
+            Problem::VolumeWithoutRecords { volume } => drop(paths.insert(format!("volume {volume}"))),
+            _ => {}
+        }
     }
 
-    let options = FsckOptions { volumes, ..FsckOptions::default() };
-    let paths = match fsck::check(client, &options, false).await {
-        Ok(report) if report.unseen.is_empty() || !report.damage.is_empty() => {
-            fsck::paths(report.damage.iter().filter(|damaged| damaged.is_lost()))
-        }
-        _ => options.volumes.iter().map(|volume| format!("volume {volume}")).collect(),
-    };
+    if !volumes.is_empty() {
+        let options = FsckOptions { volumes, ..FsckOptions::default() };
+        paths.extend(match fsck::check(client, &options, false).await {
+            Ok(report) if report.unseen.is_empty() || !report.damage.is_empty() => {
+                fsck::paths(report.damage.iter().filter(|damaged| damaged.is_lost()))
+            }
+            _ => options.volumes.iter().map(|volume| format!("volume {volume}")).collect(),
+        });
+    }
 
     if !paths.is_empty() {
         paths.iter().for_each(|path| output::note(format!("damaged: {path}")));

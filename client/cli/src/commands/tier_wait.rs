@@ -78,7 +78,11 @@ fn obstacle(usage: &StorageUsage, problems: &[Problem], no_room: Option<Refusal>
     }
 
     let is_node_down = problems.iter().any(|problem| matches!(problem, Problem::NodeDown { .. }));
-    usage.trouble.clone().filter(|_| !is_node_down)
+    let trouble = usage.trouble.clone().filter(|_| !is_node_down)?;
+    match problems.iter().find(|problem| matches!(problem, Problem::ChunksLost { .. })) {
+        Some(loss) => Some(format!("{trouble}; {loss}: {}", loss.remedy())),
+        None => Some(trouble),
+    }
 }
 
 #[cfg(test)]

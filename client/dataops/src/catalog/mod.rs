@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use weft_client::fs::Fs;
 use weft_client::governance::{EntryId, MAX_DOCUMENT};
 use weft_client::site::ROOT_VOLUME;
-use weft_client::{Ino, Kind, Refusal, Volume};
+use weft_client::{Ino, Kind, Reason, Refusal, Volume};
 
 pub use self::columns::{Column, csv_rows};
 use self::revise::Revision;
@@ -354,7 +354,10 @@ impl Catalog {
         let mut present = BTreeMap::new();
         for (slot, (dirs, versions)) in slots {
             let Some(volume) = self.volume(slot).await? else { continue };
-            let inspections = inspect_all(&self.fs, &volume, &dirs).await?;
+            let inspections = match inspect_all(&self.fs, &volume, &dirs).await {
+                Err(error) if error.reason() == Reason::RecordsLost => continue,
+                inspections => inspections?,
+            };
             found.extend(dirs.iter().map(|dir| (slot, *dir)).zip(inspections));
 
             for some in versions.chunks(INSPECTED) {

@@ -120,7 +120,8 @@ fn a_volume_that_has_lost_its_records_is_left_out_of_a_restore() {
     shell.run(
         "seq 50000 >f; weft volume create good; weft put f /good/; weft backup init $REPO; weft backup create $REPO
         weft volume create bad; mkdir many; for n in $(seq 40); do head -c 3000 /dev/urandom >many/$n; done
-        weft put -rq many /bad/many; weft backup create $REPO; rm $(ls -S $REPO/pages/* | sed -n 1,2p)",
+        weft put -rq many /bad/many; weft dataset publish f /good/d; weft dataset publish f /bad/d
+        weft backup create $REPO; rm $(ls -S $REPO/pages/* | sed -n 1,2p)",
     );
 
     let new = cluster.start_beside();
@@ -129,6 +130,8 @@ fn a_volume_that_has_lost_its_records_is_left_out_of_a_restore() {
     assert_eq!(damaged(&exits(&there, 3, "weft backup restore $REPO --skip-damaged")), ["bad"]);
     assert_eq!(damaged(&exits(&there, 3, "weft backup create $REPO")), ["bad"]);
     there.fails("weft ls /bad", "the metadata of volume bad is lost");
+    there.run("weft dataset list | grep /good/d; weft catalog search d | grep /good/d; weft snapshot list");
+    assert!(exits(&there, 3, "weft backup heal $REPO").contains("volume bad"));
     there.run("weft cat /good/f | cmp - $OLD/f; weft volume delete bad --yes --now");
     new.wait_healthy();
 }

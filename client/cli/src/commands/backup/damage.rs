@@ -158,11 +158,21 @@ pub(super) async fn heal(
     let reasons: BTreeSet<&String> = left.iter().map(|(_, why)| why).collect();
     reasons.iter().take(MAX_PATHS).for_each(|why| output::warning(&Failure::new(format!("a chunk stays lost: {why}"))));
 
+    let wrong: Vec<&String> = found.audits.iter().flat_map(|audit| &audit.wrong).collect();
+    for what in wrong.iter().take(MAX_PATHS) {
+        output::warning(
+            &Failure::new(format!("only chunks are healed: {what}")).hint("use `weft backup get` or `restore`"),
+        );
+    }
+
     report(&Vec::from_iter(damaged), "some files stay damaged", "try another repository, or replace or delete them")?;
     if found.more_damage > 0 {
         output::warning(&Failure::new("more chunks seem damaged than one check lists").hint("run this again"));
     }
-    match (left.is_empty(), found.unseen.is_empty() && found.degraded.is_empty() && found.more_damage == 0) {
+    match (
+        left.is_empty() && wrong.is_empty(),
+        found.unseen.is_empty() && found.degraded.is_empty() && found.more_damage == 0,
+    ) {
         (false, _) => Err(Failure::damaged()),
         (true, false) => {
             output::warning(&Failure::new("some replicas could not be checked").hint("`weft fsck` says which"));
