@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
-use weft_client::{Attr, Flags, Kind, Refusal, VolumeId};
+use weft_client::{Attr, Flags, Kind, Reason, Refusal, VolumeId};
 use weft_core::access::{EXECUTE, Who};
 
 use super::erase::permitted;
@@ -148,9 +148,10 @@ pub(super) fn readable<T>(read: Result<T>) -> Result<Option<T>> {
     Ok(permitted(optional(read))?.flatten())
 }
 
-/// `None` if this user may not see the object, or it has gone.
+/// `None` if this user may not see the object, or it has gone or is lost.
 fn visible<T>(result: Result<T>) -> Result<Option<T>> {
     match result.as_ref().err().and_then(Error::refusal) {
+        Some(refusal) if refusal.reason() == Reason::RecordsLost => crate::error::visible(result),
         Some(Refusal::Denied | Refusal::NoSlot { .. } | Refusal::NoVolume { .. }) => Ok(None),
         _ => optional(result),
     }
