@@ -111,3 +111,22 @@ def test_a_published_directory_reads_as_it_did_before(client, root, frame, way):
     if way != "url":
         assert pl.read_parquet(parts)["n"].sum() == TOTAL
         assert sorted(datasets.load_dataset(docs)["train"]["n"]) == [0, 1, 2]
+
+
+def test_no_engine_mixes_two_versions_of_an_alias(client, root):
+    def publish(version, parts):
+        for part in range(parts):
+            pd.DataFrame({"version": [version] * 100}).to_parquet(f"weft://{root}/out/part.{part}.parquet")
+        client.datasets.publish(f"weft://{root}/out", f"{root}/sales")
+
+    url = f"weft://{root}/sales/@latest"
+    publish(1, 2)
+    with LocalCluster(n_workers=2, host="127.0.0.1", dashboard_address=None) as workers, Client(workers):
+        arrow, dask = ds.dataset(f"{root}/sales/@latest", filesystem=fsspec.filesystem("weft")), dd.read_parquet(url)
+        assert arrow.to_table().num_rows == len(dask.compute()) == 200
+
+        publish(2, 4)
+        assert len(pd.read_parquet(url)) == len(dd.read_parquet(url).compute()) == 400
+        for read in (arrow.to_table, dask.compute):
+            with pytest.raises(OSError, match="has moved"):
+                read()

@@ -334,3 +334,30 @@ archive.writestr("a", "kept")
 def test_an_open_file_that_is_not_stored_is_named(client, root, script):
     assert f"weft: {root}/a" in run_script(root, script).stderr
     assert client.fs.cat(f"{root}/a") == b"good"
+
+
+def test_a_reader_of_an_alias_gets_one_version_or_an_error(client, root, tmp_path):
+    def publish(version):
+        client.fs.pipe({f"{root}/out/{name}": version for name in ("a", "d/b")})
+        client.datasets.publish(f"weft://{root}/out", f"{root}/sales")
+
+    alias = f"{root}/sales/@latest"
+    publish(b"1")
+    fs = fsspec.filesystem("weft")
+    names = fs.find(alias)
+    assert names == [f"{alias}/a", f"{alias}/d/b"] and fs.cat(names[0]) == b"1"
+    opened = fsspec.open_files(f"weft://{alias}/**/b")[0]
+
+    publish(b"2")
+    for read in (lambda: fs.cat(names[1]), lambda: pickle.loads(pickle.dumps(fs)).cat(names[1]), opened.open):
+        with pytest.raises(OSError, match="has moved"):
+            read()
+
+    assert fsspec.filesystem("weft").cat(names[1]) == b"2"
+    assert fs.glob(f"{alias}/d/*") == fs.find(f"{alias}/d") == [f"{root}/sales/2/d/b"]
+    assert sorted(fs.ls(alias, detail=False)) == [f"{root}/sales/2/a", f"{root}/sales/2/d"]
+    fs.get(alias, str(tmp_path / "copy"), recursive=True)
+    assert (tmp_path / "copy/d/b").read_bytes() == b"2"
+
+    fs.invalidate_cache()
+    assert fs.cat(names[1]) == b"2"

@@ -13,9 +13,10 @@ from typing import Any, TypeVar
 from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback, TqdmCallback
 from fsspec.core import get_compression
+from fsspec.spec import make_instance
 from fsspec.utils import stringify_path
 
-from weft import _native
+from weft import _aliases, _native
 from weft._files import CachingReader, RawReader, Reader, Writer
 from weft._progress import bar_options
 from weft._settings import DEFAULT_TIMEOUT, Path, Settings, split_url
@@ -30,7 +31,8 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
     """The files of a cluster, at `weft:///path` or `weft://CONTEXT/path`. The arguments are those of `weft.connect`.
 
     A written file appears whole when it is closed, and missing parent directories are created. Symlinks, and so
-    aliases such as `@latest`, are followed. Listings are never cached.
+    aliases such as `@latest`, are followed. Listings are never cached. If an alias moves after this object has listed
+    it, opening a file through it fails, and new listings give the paths of the new version.
     """
 
     protocol = "weft"
@@ -47,6 +49,7 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
     ) -> None:
         super().__init__(**kwargs)
         self._settings = Settings.of(nodes, credential, timeout, context)
+        self._listed: _aliases.Versions = {}
         # fsspec calls this on the class, to split a URL, and on the instance, which must refuse other clusters' URLs.
         self._strip_protocol = self._own_path  # type: ignore[method-assign]
 
@@ -94,16 +97,78 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def ls(self, path: Path, detail: bool = True, **kwargs: Any) -> list[Any]:
         name = self._strip_protocol(path)
+        if posixpath.basename(name).startswith("@"):
+            name = self._begin_listing(name, kwargs)
+
+        alias, version = self._resolve(name, kwargs.get("_versions", {})) or ("", "")
+        if alias and alias not in self._listed:
+            self._listed[alias] = version
+            # The next reader of a URL gets an object of its own.
+            type(self)._cache.pop(self._fs_token, None)
+
+        fixed = version + name[len(alias) :]
         try:
-            entries = self._files.read_dir(name)
+            entries = self._files.read_dir(fixed)
         except NotADirectoryError:
-            entries = [(name, self._files.stat(name, False))]
-        return [self._describe(*entry) if detail else entry[0] for entry in entries]
+            entries = [(fixed, self._files.stat(fixed, False))]
+
+        names = [alias + each[len(version) :] for each, _ in entries]
+        if not detail:
+            return names
+        return [self._describe(*entry) | {"name": each} for each, entry in zip(names, entries, strict=True)]
 
     def walk(self, path: Path, maxdepth: int | None = None, topdown: bool = True, **kwargs: Any) -> Any:
         # The base class leaves out a directory that it fails to list, so an engine would read part of a dataset.
         kwargs.setdefault("on_error", _raise_unless_missing)
-        return super().walk(path, maxdepth, topdown, **kwargs)
+        return super().walk(self._begin_listing(path, kwargs), maxdepth, topdown, **kwargs)
+
+    def find(
+        self, path: Path, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **kwargs: Any
+    ) -> Any:
+        return super().find(self._begin_listing(path, kwargs), maxdepth, withdirs, detail, **kwargs)
+
+    def glob(self, path: Path, maxdepth: int | None = None, **kwargs: Any) -> Any:
+        slash = "/" if stringify_path(path).endswith("/") else ""
+        return super().glob(self._begin_listing(path, kwargs) + slash, maxdepth, **kwargs)
+
+    def expand_path(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> Any:
+        # The top of a tree must be named like the entries below it.
+        if recursive and self._listed:
+            path = [self._begin_listing(each, {}) for each in (path if isinstance(path, list) else [path])]
+        return super().expand_path(path, recursive, maxdepth, **kwargs)
+
+    def invalidate_cache(self, path: Path | None = None) -> None:
+        """Forgets which versions were listed. fsspec calls it with a path after each write, which changes nothing."""
+        if path is None:
+            self._listed.clear()
+        super().invalidate_cache(path)
+
+    def __reduce__(self) -> Any:
+        # A worker opens the files that were listed here.
+        options = self.storage_options | ({"skip_instance_cache": True} if self._listed else {})
+        state = {"_listed": dict(self._listed)} if self._listed else None
+        return make_instance, (type(self), self.storage_args, options), state
+
+    def _resolve(self, name: str, known: _aliases.Versions) -> tuple[str, str] | None:
+        return _aliases.resolve(name, self._files.read_link, known)
+
+    def _begin_listing(self, path: Path, kwargs: dict[str, Any]) -> str:
+        """The path to list. The base class passes `kwargs` down, so that one listing resolves each alias once."""
+        name: str = self._strip_protocol(path)
+        if "_versions" in kwargs:
+            return name
+
+        alias, version = self._resolve(name, kwargs.setdefault("_versions", {})) or ("", "")
+        return name if self._listed.get(alias, version) == version else version + name[len(alias) :]
+
+    def _to_read(self, path: Path) -> str:
+        name: str = self._strip_protocol(path)
+        alias, version = (self._resolve(name, {}) if self._listed else None) or ("", "")
+        if alias not in self._listed:
+            return name
+        if self._listed[alias] != version:
+            raise _aliases.moved(name, self._listed[alias], version)
+        return version + name[len(alias) :]
 
     def _type(self, path: Path) -> str | None:
         # The base class takes any failure, such as an unreachable cluster, for a missing file.
@@ -191,7 +256,7 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if self.isdir(source):
             self._files.create_dir(target, True)
         else:
-            self._with_parents(target, lambda: self._files.copy(source, target))
+            self._with_parents(target, lambda: self._files.copy(self._to_read(source), target))
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
         """Moves files and whole trees, atomically within a volume. Between volumes it copies, and then removes."""
@@ -232,7 +297,7 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
             raise OSError(errno.EXDEV, "only files and directories can be moved to another volume", source)
 
     def cat_file(self, path: Path, start: int | None = None, end: int | None = None, **kwargs: Any) -> bytes:
-        with RawReader(self._settings, self._strip_protocol(path)) as file:
+        with RawReader(self._settings, self._to_read(path)) as file:
             first, last, _ = slice(start, end).indices(file.size)
             return file.read_range(first, last)
 
@@ -288,6 +353,7 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any
     ) -> Reader | CachingReader | Writer:
         if mode == "rb":
+            path = self._to_read(path)
             # A caching file system asks for no cache, and then puts its own in.
             if kwargs.get("cache_type") == "none":
                 return CachingReader(self, RawReader(self._settings, path), kwargs.get("block_size"))
