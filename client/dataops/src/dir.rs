@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use weft_client::fs::Fs;
 use weft_client::{
     Attr, Cred, Expect, File, FileMetadata, Found, Ino, Kind, Lock, Refusal, Source, Switch, Volume, VolumeId,
@@ -21,6 +21,7 @@ use crate::random;
 use crate::release::FileLock;
 
 const MAX_DOCUMENT_BYTES: usize = 8 << 20;
+const PIECE_BYTES: usize = 1 << 20;
 const SMALL_DIRECTORY: u32 = 16;
 const MAX_BACKOFF_MS: u64 = 64;
 
@@ -87,6 +88,12 @@ impl Dir {
                 _ => Dir::open(&self.fs, &path).await,
             }
         })
+    }
+
+    /// `None` unless the entry itself is a directory of this volume.
+    pub(crate) async fn subdirectory(&self, entry: &str) -> Result<Option<Dir>> {
+        let found = self.entry(entry).await?.filter(|attr| attr.kind == Kind::Directory);
+        Ok(found.map(|attr| self.listed(entry, attr)))
     }
 
     /// A subdirectory from [`Dir::subdirectories`].
@@ -215,6 +222,11 @@ impl Dir {
         optional(removed.at(&self.path)).map(drop)
     }
 
+    /// Returns false if the file is not at this revision.
+    pub(crate) async fn remove_revision(&self, entry: &str, revision: &Attr) -> Result<bool> {
+        self.switch(self.fs.cred(), entry, Source::Nothing, Expect::Entry(revision.into())).await
+    }
+
     /// Waits for the lock on a file, which is created if necessary. Also returns the file's attributes.
     pub(crate) fn lock<'a>(&'a self, entry: &'a str) -> BoxFuture<'a, Result<(FileLock, Attr)>> {
         Box::pin(async move {
@@ -240,6 +252,14 @@ impl Dir {
         self.read_found(entry, self.entry(entry).await?).await
     }
 
+    /// A document, and the attributes with which [`Dir::swap`] replaces it.
+    pub(crate) async fn read_revision<T: DeserializeOwned>(&self, entry: &str) -> Result<Option<(T, Attr)>> {
+        let Some(Stored { bytes, attr }) = self.read_bytes(entry, self.entry(entry).await?).await? else {
+            return Ok(None);
+        };
+        Ok(Some((self.decode(entry, &bytes)?, attr)))
+    }
+
     /// As [`Dir::read`], for an entry that has just been looked up.
     pub(crate) async fn read_found<T: DeserializeOwned>(&self, entry: &str, found: Option<Attr>) -> Result<Option<T>> {
         self.read_bytes(entry, found).await?.map(|stored| self.decode(entry, &stored.bytes)).transpose()
@@ -250,7 +270,7 @@ impl Dir {
     where
         T: Serialize + DeserializeOwned,
     {
-        let _turn = self.queue().lock_owned().await;
+        let _turn = self.turn().await;
         let mut backoff_ms = 1;
         loop {
             let stored = self.read_bytes(entry, self.entry(entry).await?).await?;
@@ -265,6 +285,11 @@ impl Dir {
             tokio::time::sleep(Duration::from_millis(random::unique() % backoff_ms)).await;
             backoff_ms = MAX_BACKOFF_MS.min(backoff_ms * 2);
         }
+    }
+
+    /// Waits until no other task of this process updates the directory.
+    pub(crate) async fn turn(&self) -> OwnedMutexGuard<()> {
+        self.queue().lock_owned().await
     }
 
     fn queue(&self) -> Arc<Mutex<()>> {
@@ -296,35 +321,52 @@ impl Dir {
     }
 
     /// Returns false if the file is not as `previous` says.
-    fn swap<'a>(&'a self, entry: &'a str, bytes: Bytes, previous: Option<Attr>) -> BoxFuture<'a, Result<bool>> {
+    pub(crate) async fn swap(&self, entry: &str, bytes: Bytes, previous: Option<Attr>) -> Result<bool> {
+        if bytes.len() > MAX_DOCUMENT_BYTES {
+            let (path, limit) = (join(&self.path, entry), MAX_DOCUMENT_BYTES >> 20);
+            return Err(Error::Invalid(format!("{path} would exceed {limit} MiB: log large values as artifacts")));
+        }
+
+        // A replacement keeps the mode, whatever the umask of its author.
+        let mode = previous.as_ref().map(|attr| attr.mode);
+        let expect = previous.map_or(Expect::Absent, |attr| Expect::Entry((&attr).into()));
+        self.put(entry, bytes, mode, expect).await
+    }
+
+    /// Writes a whole file, and returns whether `expect` held. Without a `mode`, the user's umask counts.
+    pub(crate) fn put<'a>(
+        &'a self,
+        entry: &'a str,
+        bytes: Bytes,
+        mode: Option<u16>,
+        expect: Expect,
+    ) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
             let path = join(&self.path, entry);
-            if bytes.len() > MAX_DOCUMENT_BYTES {
-                let limit = MAX_DOCUMENT_BYTES >> 20;
-                return Err(Error::Invalid(format!("{path} would exceed {limit} MiB: log large values as artifacts")));
-            }
-
-            // A replacement keeps the mode, whatever the umask of its author.
             let own = self.fs.cred();
-            let cred = Cred { umask: if previous.is_some() { 0 } else { own.umask }, ..own.clone() };
-            let mode = previous.as_ref().map_or(0o666, |attr| attr.mode & 0o666);
+            let cred = Cred { umask: if mode.is_some() { 0 } else { own.umask }, ..own.clone() };
+            let mode = mode.unwrap_or(0o666) & 0o666;
             let metadata = FileMetadata::default();
-            let mut unnamed = None;
-            let source = if bytes.len() <= MAX_INLINE as usize {
-                Source::Inline { data: bytes, mode, metadata }
-            } else {
-                let file = unnamed.insert(self.volume.create_tmpfile(&cred, self.attr.ino, mode).await.at(&path)?.0);
-                file.write_at(0, bytes).await.at(&path)?;
-                Source::Unnamed { ino: file.ino(), metadata }
-            };
 
-            let expect = previous.map_or(Expect::Absent, |attr| Expect::Entry((&attr).into()));
-            let switch = Switch { parent: self.attr.ino, name: name(entry)?, expect, source, note: String::new() };
-            match self.volume.switch(&cred, switch).await {
-                Err(weft_client::Error::Refused(Refusal::Changed | Refusal::Exists { .. })) => Ok(false),
-                switched => switched.map(|_| true).at(&path),
+            if bytes.len() <= MAX_INLINE as usize {
+                return self.switch(&cred, entry, Source::Inline { data: bytes, mode, metadata }, expect).await;
             }
+            let (file, _) = self.volume.create_tmpfile(&cred, self.attr.ino, mode).await.at(&path)?;
+            for start in (0..bytes.len()).step_by(PIECE_BYTES) {
+                file.write_at(start as u64, bytes.slice(start..bytes.len().min(start + PIECE_BYTES)))
+                    .await
+                    .at(&path)?;
+            }
+            self.switch(&cred, entry, Source::Unnamed { ino: file.ino(), metadata }, expect).await
         })
+    }
+
+    async fn switch(&self, cred: &Cred, entry: &str, source: Source, expect: Expect) -> Result<bool> {
+        let switch = Switch { parent: self.attr.ino, name: name(entry)?, expect, source, note: String::new() };
+        match self.volume.switch(cred, switch).await {
+            Err(weft_client::Error::Refused(Refusal::Changed | Refusal::Exists { .. })) => Ok(false),
+            switched => switched.map(|_| true).at(join(&self.path, entry)),
+        }
     }
 }
 

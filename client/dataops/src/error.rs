@@ -98,6 +98,10 @@ impl Error {
         self.is_denied() || self.is_any(&[Errno::ROFS])
     }
 
+    pub(crate) fn is_full(&self) -> bool {
+        self.is_any(&[Errno::DQUOT, Errno::NOSPC])
+    }
+
     /// Whether a text cannot be followed as a path.
     pub(crate) fn is_bad_path(&self) -> bool {
         self.is_any(&[Errno::NOTDIR, Errno::NAMETOOLONG, Errno::INVAL, Errno::LOOP])

@@ -20,6 +20,7 @@ mod dir;
 pub mod env;
 mod error;
 pub mod governance;
+pub mod iceberg;
 pub mod lineage;
 pub mod locate;
 mod mount;

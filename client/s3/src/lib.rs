@@ -23,6 +23,7 @@ mod prefix;
 mod read;
 mod repair;
 mod server;
+mod tables;
 mod tags;
 mod write;
 mod xml;
@@ -79,7 +80,7 @@ pub async fn serve_with_limits(
     stop: impl Future<Output = ()>,
 ) {
     let identities = Arc::new(Identities::new(fs, options.connect.clone()));
-    let api = api::Api { buckets: options.buckets.clone(), own: own.clone() };
+    let api = api::Api { buckets: options.buckets.clone(), own: own.clone(), views: tables::cache() };
     tokio::select! {
         () = server::run(listener, api, identities.clone(), &options, limits, stop) => {}
         () = multipart::expire_forever(&own, &options.buckets, options.upload_expiry) => {}

@@ -21,8 +21,9 @@ const PIECE_BYTES: u64 = 1 << 20;
 
 /// An open object. It keeps its content when its key is overwritten or deleted.
 pub(crate) struct Object {
-    /// `None` for a directory.
+    /// `None` for a directory, and for content that is computed.
     pub(crate) file: Option<File>,
+    pub(crate) computed: Bytes,
     pub(crate) attr: Attr,
     pub(crate) metadata: Metadata,
 }
@@ -55,7 +56,7 @@ impl Bucket {
             let attr = resolved.found;
             match attr.kind {
                 Kind::Directory if key.is_directory && self.is_object(&key.path, &attr).await? => {
-                    return Ok(Object { file: None, attr: Attr { size: 0, ..attr }, metadata: Metadata::default() });
+                    return Ok(Object::computed(Bytes::new(), attr));
                 }
                 Kind::File if !key.is_directory => {}
                 _ => break,
@@ -64,7 +65,8 @@ impl Bucket {
             // The file may have been replaced and reclaimed since the lookup.
             if let Some(file) = volume.open(cred, attr.ino, true, false).await.found()? {
                 let attr = file.attr().await.s3()?;
-                return Ok(Object { metadata: Metadata::read(&volume, cred, &attr).await?, file: Some(file), attr });
+                let metadata = Metadata::read(&volume, cred, &attr).await?;
+                return Ok(Object { file: Some(file), computed: Bytes::new(), attr, metadata });
             }
         }
         Err(s3_error!(NoSuchKey))
@@ -72,6 +74,12 @@ impl Bucket {
 }
 
 impl Object {
+    /// It has the times of the inode, but not the digest.
+    pub(crate) fn computed(bytes: Bytes, attr: Attr) -> Object {
+        let attr = Attr { size: bytes.len() as u64, extension: None, ..attr };
+        Object { file: None, computed: bytes, attr, metadata: Metadata::default() }
+    }
+
     pub(crate) fn etag(&self) -> ETag {
         etag_of(&self.attr)
     }
@@ -126,7 +134,9 @@ impl Object {
 
     /// `held` lives as long as the body does.
     pub(crate) async fn body(self, range: Range<u64>, held: impl Send + 'static) -> S3Result<StreamingBlob> {
-        let Some(file) = self.file else { return Ok(Body::empty().into()) };
+        let Some(file) = self.file else {
+            return Ok(Body::from(self.computed.slice(range.start as usize..range.end as usize)).into());
+        };
         if range.end - range.start <= PIECE_BYTES {
             let pieces: Vec<Bytes> = pieces(file, range, Audit::Read).try_collect().await.s3()?;
             return Ok(Body::from(if pieces.len() == 1 { pieces[0].clone() } else { pieces.concat().into() }).into());

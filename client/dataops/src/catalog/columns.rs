@@ -101,9 +101,9 @@ pub(super) fn of_parquet(footer: &[u8]) -> Result<Vec<Column>, ParquetError> {
     Ok(schema.root_schema().get_fields().iter().map(|field| column(field.name(), Some(&type_name(field)))).collect())
 }
 
-/// Runs a Parquet decoder, which may recurse deeply or panic on a damaged file.
-pub(super) async fn on_large_stack<T: Send + 'static>(
-    decode: impl FnOnce() -> Result<T, ParquetError> + Send + 'static,
+/// Runs a decoder, such as Parquet's, which may recurse deeply or panic on a damaged file.
+pub(crate) async fn on_large_stack<T: Send + 'static, E: ToString + Send + 'static>(
+    decode: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, String> {
     let (result, decoded) = tokio::sync::oneshot::channel();
     let thread = std::thread::Builder::new().stack_size(SCHEMA_STACK_BYTES);
@@ -151,7 +151,8 @@ pub(super) fn of_iceberg(metadata: &[u8]) -> Option<Vec<Column>> {
     )
 }
 
-fn of_fields(schema: &Value) -> Option<Vec<Column>> {
+/// The columns of a schema of Iceberg or Delta.
+pub(crate) fn of_fields(schema: &Value) -> Option<Vec<Column>> {
     let field = |field: &Value| {
         Some(column(field["name"].as_str()?, field["type"].as_str().or(field["type"]["type"].as_str())))
     };

@@ -11,6 +11,7 @@ use weft_client::fs::{Fs, WalkOptions};
 use super::columns::{self, Column};
 use super::{Entry, card, formats, text};
 use crate::error::{Result, optional};
+use crate::iceberg::Summary;
 use crate::path::{self, join};
 use crate::release::Ledger;
 
@@ -42,6 +43,7 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
         let mut dir = Some(path.to_string());
 
         let ledger = optional(Ledger::open(fs, path).await)?;
+        let table = if ledger.is_none() { Summary::read(fs, path).await? } else { None };
         if let Some(ledger) = &ledger {
             let mut versions = ledger.versions().await?;
             versions.retain(|version| *version <= newest);
@@ -59,7 +61,7 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
             }
         } else {
             let is = async |marker| fs.try_exists(join(path, marker)).await;
-            let kind = if is(crate::table::MARKER).await? {
+            let kind = if table.is_some() || is(crate::table::MARKER).await? {
                 "table"
             } else if is("topic.json").await? {
                 "topic"
@@ -71,10 +73,17 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
         }
 
         let found = match &dir {
+            // Its metadata has the size, and a commit must not walk its files.
+            Some(dir) if table.is_some() => survey(fs, dir, 0).await?,
             Some(dir) => survey(fs, dir, MAX_EXAMINED[usize::from(ledger.is_none())]).await?,
             None => Survey::default(),
         };
-        if ledger.is_none() {
+        if let Some(table) = &table {
+            entry.size = table.size;
+            entry.title = table.name.clone().unwrap_or(entry.title);
+            entry.description.clone_from(&table.comment);
+            entry.tags.push("iceberg".into());
+        } else if ledger.is_none() {
             entry.size = found.size;
             if found.is_partial {
                 warnings.push(format!("the size counts only the first {} entries", MAX_EXAMINED[1]));
@@ -94,8 +103,11 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
             }
         }
 
-        entry.columns =
-            all_columns(fs, dir.as_deref().unwrap_or_default().trim_end_matches('/'), &found, &mut warnings).await;
+        let top = dir.as_deref().unwrap_or_default().trim_end_matches('/');
+        entry.columns = match table {
+            Some(table) => table.columns,
+            None => all_columns(fs, top, &found, &mut warnings).await,
+        };
 
         entry.title = text::line(&entry.title, 200);
         entry.description = text::line(&entry.description, 2000);

@@ -14,6 +14,7 @@ use weft_client::fs::Fs;
 use super::columns::{self, Column, on_large_stack};
 use super::describe::{read, read_footer};
 use crate::error::optional;
+use crate::iceberg::Summary;
 use crate::path::join;
 
 const DELTA_LOG: &str = "_delta_log";
@@ -23,6 +24,10 @@ const MAX_BYTES: usize = 64 << 20;
 
 /// `None` if the directory is not such a table.
 pub(super) async fn columns_of(fs: &Fs, dir: &str) -> Option<Result<Vec<Column>, String>> {
+    if let Some(table) = Summary::read(fs, dir).await.transpose() {
+        return Some(table.map(|table| table.columns).map_err(|error| error.to_string()));
+    }
+
     let log = numbered(fs, &join(dir, DELTA_LOG)).await;
     if log.as_ref().is_ok_and(Vec::is_empty) {
         let mut files = numbered(fs, &join(dir, ICEBERG_METADATA)).await.unwrap_or_default();
@@ -69,7 +74,8 @@ async fn delta(fs: &Fs, newest_first: &[String]) -> Result<Vec<Column>, String> 
 async fn checkpoint_schema(fs: &Fs, file: &str) -> Result<Option<Vec<u8>>, String> {
     let footer = read_footer(fs, file, MAX_BYTES).await?;
     let groups =
-        on_large_stack(move || Ok(ParquetMetaDataReader::decode_metadata(&footer)?.row_groups().to_vec())).await?;
+        on_large_stack(move || ParquetMetaDataReader::decode_metadata(&footer).map(|all| all.row_groups().to_vec()))
+            .await?;
 
     for group in groups {
         let is_schema = |column: &&ColumnChunkMetaData| column.column_path().string() == "metaData.schemaString";

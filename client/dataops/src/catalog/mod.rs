@@ -19,6 +19,7 @@ use weft_client::site::ROOT_VOLUME;
 use weft_client::{Ino, Kind, Reason, Refusal, Volume};
 
 pub use self::columns::{Column, csv_rows};
+pub(crate) use self::columns::{of_fields as columns_of_schema, on_large_stack};
 use self::revise::Revision;
 pub use self::search::Search;
 use self::stored::{Directory, Document, Source, Stored, VersionId, follow};
@@ -86,6 +87,15 @@ impl Catalog {
     /// could not be described.
     pub async fn add(&self, path: &str) -> Result<(Entry, Vec<String>)> {
         self.store(path, None, false).await
+    }
+
+    /// Lists an Iceberg table. Unless it is new, it keeps its owner.
+    pub(crate) async fn add_table(&self, path: &str, is_new: bool) -> Result<()> {
+        self.store(path, None, !is_new).await.map(drop)
+    }
+
+    pub(crate) async fn has(&self, path: &str) -> Result<bool> {
+        Ok(!self.stored(path).await?.is_empty())
     }
 
     /// Lists releases up to a version.

@@ -18,7 +18,7 @@ use super::history::note;
 use super::identity::Identities;
 use super::ledger::{CONCURRENCY, Ledger, lost_race, user_name};
 use super::private::{Visibility, make_private};
-use super::publish::Filled;
+use super::publish::{Filled, Place};
 use super::read_back::{self, Claim, unproven};
 use super::reference::parse_version;
 use super::staging::Staged;
@@ -29,6 +29,7 @@ use crate::catalog::Catalog;
 use crate::dir::Dir;
 use crate::error::{Error, Result, optional, visible};
 use crate::governance::inputs::Origins;
+use crate::iceberg::pointer::POINTER;
 use crate::path::{self, join, split};
 use crate::task::detached;
 
@@ -344,10 +345,11 @@ impl Releases {
             let mut warnings = ledger.empty_trash().await?;
             let root = &Source::Cluster(base.directory.clone());
             let previous = Previous::default();
-            let upload = Upload { staged: &staged, root, previous, blobs, progress: &(), uploaded: 0.into() };
+            let upload =
+                Upload { staged: &staged, root, live_root: None, previous, blobs, progress: &(), uploaded: 0.into() };
             let top = upload.run(&mut entries).await?;
 
-            let filled = Filled { info, provenance, entries, top, visibility, base: Some(base.version()) };
+            let filled = Filled { info, provenance, entries, top, visibility, place: Place::After(base.version()) };
             filled.conclude(&upload, None, &mut warnings).await
         };
         let filled = fill.await;
@@ -564,6 +566,10 @@ fn apply(
         return Err(Error::Invalid(format!("a version has at most {} entries", tree::MAX_ENTRIES)));
     }
     tree::check(&entries).map_err(Error::Invalid)?;
+    if let Some(pointer) = entries.iter().find(|entry| split(&entry.path).1 == POINTER) {
+        let why = "belongs to an Iceberg table, which only `weft dataset publish` can put into a version";
+        return Err(Error::Invalid(format!("{} {why}", pointer.path)));
+    }
 
     // An unchanged file keeps its own chunks, since another with the same hash may have lost them.
     let changed: HashSet<&str> = commit.changes.iter().map(|(path, _)| path.trim_end_matches('/')).collect();

@@ -13,6 +13,8 @@ use super::identity::Identities;
 use super::ledger::{Ledger, user_name};
 use super::listing::{Listing, Scope};
 use super::reference::parse_version;
+use super::tables::frozen::TableSource;
+use super::tables::{self, Target};
 use super::{Content, Details, Info, Input, Kind, Provenance, PublishOptions, Publisher, Ref, Reference, ReleaseId};
 use super::{Release, Releases, Source, alias, inputs, manifest, tree, whereabouts};
 use crate::error::{At, Error, Result, optional, visible};
@@ -55,6 +57,10 @@ pub(super) struct Draft {
     pub(super) info: Info,
     pub(super) provenance: Provenance,
     pub(super) listing: Listing,
+    /// `None` unless the source is in the cluster, and has tables.
+    pub(super) tables: Option<TableSource>,
+    /// The metadata file by which the user has named an Iceberg table.
+    pub(super) metadata_file: Option<String>,
     pub(super) origins: Origins,
     pub(super) warnings: Vec<String>,
 }
@@ -62,13 +68,18 @@ pub(super) struct Draft {
 impl Releases {
     /// Makes the checks of [`Releases::publish`], and changes nothing.
     pub async fn plan_publish(&self, source: &Source, path: &str, options: &PublishOptions) -> Result<PublishPlan> {
-        let Draft { path, info, provenance, listing, warnings, .. } = self.draft(source, path, options).await?;
+        let draft = self.draft(source, path, options).await?;
+        let Draft { path, info, provenance, listing, metadata_file, mut warnings, .. } = draft;
         optional(self.ledger(&path).await)?;
         self.check_writable(&path).await?;
 
-        let files = listing.entries.iter().filter(|entry| entry.content != Content::Directory);
+        let target = Target { path: &path, version: 0, source: None, metadata_file: metadata_file.as_deref() };
+        let mut prepared = Box::pin(tables::prepare(&self.fs, &listing, &target)).await?;
+        warnings.append(&mut prepared.warnings);
+
+        let files = prepared.entries.iter().filter(|entry| entry.content != Content::Directory);
         let files: BTreeMap<_, _> = files.map(|entry| (entry.path.clone(), entry.size())).collect();
-        let info = Info { digest: String::new(), ..manifest::completed(info, &listing.entries) };
+        let info = Info { digest: String::new(), ..manifest::completed(info, &prepared.entries) };
         Ok(PublishPlan { release: Release { path, aliases: Vec::new(), info }, files, provenance, warnings })
     }
 
@@ -87,10 +98,23 @@ impl Releases {
         Box::pin(async move {
             let path = self.check_target(path).await?;
             let (info, provenance) = self.describe(options).await?;
-            let listing = self.list_source(source).await?;
+            let named = tables::by_name(&self.fs, source).await?;
+            let note = named.as_ref().map(|dir| format!("the table {} is in {}", source.shown(""), dir.shown("")));
+            let (source, metadata_file) = tables::named_table(&self.fs, named.as_ref().unwrap_or(source)).await?;
+            let listing = self.list_source(&source).await?;
+            let tables = Box::pin(TableSource::of(&self.fs, &listing)).await?;
             // Before a copy takes over the inputs of its origin, from which their policies may have been lifted.
             let origins = Box::pin(self.origins_of_inputs(&info, &provenance)).await?;
-            let mut draft = Draft { path, info, provenance, listing, origins, warnings: Vec::new() };
+            let mut draft = Draft {
+                path,
+                info,
+                provenance,
+                listing,
+                tables,
+                metadata_file,
+                origins,
+                warnings: Vec::from_iter(note),
+            };
 
             let origin = self.origin(&draft.listing).await?;
             if let Some(origin) = &origin {
@@ -191,7 +215,10 @@ impl Releases {
             for given in &options.inputs {
                 match inputs::is_uri(given) {
                     true => add_new(&mut provenance.external_inputs, tracking.stored_uri(given).await?),
-                    false => add_new(&mut inputs, inputs::resolve(&self.fs, given, pin_id).await?),
+                    false => {
+                        let table = Box::pin(tables::input_by_name(&self.fs, given)).await?;
+                        add_new(&mut inputs, inputs::resolve(&self.fs, table.as_ref().unwrap_or(given), pin_id).await?);
+                    }
                 }
             }
 

@@ -32,7 +32,7 @@ pub(crate) enum Scope {
     Files(Vec<String>),
 }
 
-/// The entries of a source, sorted, without a manifest. Their hashes are filled in as they are read.
+/// The entries of a source, sorted, without a manifest. Their hashes are empty.
 pub(crate) struct Listing {
     /// The directory that the paths are relative to.
     pub(crate) root: Source,
@@ -124,8 +124,9 @@ impl Listing {
         Err(changed(self.root.shown(first.map_or("", String::as_str)).as_ref()))
     }
 
-    /// Reads again the local files whose times may not show a write, and fails if one has another hash.
-    pub(super) async fn check_recent_files(&self) -> Result<()> {
+    /// Reads again those of the `uploaded` local files whose times may not show a write, and fails if one has another
+    /// hash.
+    pub(super) async fn check_recent_files(&self, uploaded: impl Iterator<Item = &Entry>) -> Result<()> {
         let Source::Local(root) = &self.root else { return Ok(()) };
         let check = async |entry: &Entry| {
             let Content::File { size, sha256, .. } = &entry.content else { return Ok(()) };
@@ -133,8 +134,11 @@ impl Listing {
             if Reader::local(&path, *size).finish_source().await? == *sha256 { Ok(()) } else { Err(changed(&path)) }
         };
 
-        let recent = self.entries.iter().zip(&self.stats).filter(|(_, stat)| stat.is_recent);
-        stream::iter(recent).map(|(entry, _)| check(entry)).buffer_unordered(CONCURRENCY).try_collect().await
+        let is_recent = |entry: &&Entry| {
+            let listed = self.entries.binary_search_by(|each| each.path.cmp(&entry.path));
+            listed.is_ok_and(|nth| self.stats[nth].is_recent)
+        };
+        stream::iter(uploaded.filter(is_recent)).map(check).buffer_unordered(CONCURRENCY).try_collect().await
     }
 
     /// A directory's own times also change with entries that are excluded.

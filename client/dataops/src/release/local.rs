@@ -2,16 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use tokio::io::AsyncWriteExt;
+use weft_client::Timestamp;
 
 use super::content::{Reader, sha256};
 use super::listing::{Listing, Scope};
 use super::partial::{self, Partial};
-use super::{Content, Entry, MANIFEST, Manifest, Release, Releases, Source};
+use super::{Content, Entry, MANIFEST, Manifest, Release, Releases, Source, tables};
 use crate::cache;
 use crate::error::{At, Error, Result, blocking};
 use crate::path::join;
@@ -24,8 +26,13 @@ const CONCURRENT_READS: usize = 8;
 pub struct Mismatch {
     /// Relative to the version's directory.
     pub path: String,
-    /// `missing`, `changed` or `unexpected`.
+    /// `missing`, `changed` or `unexpected`; or `points outside`, for a table that needs files of its source.
     pub problem: &'static str,
+}
+
+impl Mismatch {
+    /// The problem of a table's file that names data outside its version.
+    pub const POINTS_OUTSIDE: &'static str = "points outside";
 }
 
 impl Releases {
@@ -118,6 +125,16 @@ impl Releases {
         self.get_with(release, &dir, with_manifest).await.map(|()| dir)
     }
 
+    /// Fails if an engine that is given the version's directory would read an Iceberg table's files from another one.
+    pub async fn check_directory(&self, release: &Release) -> Result<()> {
+        let manifest = Manifest::read(&self.fs, &release.directory()).await?;
+        let Some(table) = Box::pin(tables::moved(&self.fs, release, &manifest.files)).await? else { return Ok(()) };
+        Err(Error::Invalid(format!(
+            "the Iceberg table {table} names files outside the version: read it through the catalog, or publish it \
+             again with the source weft:{release}"
+        )))
+    }
+
     /// Reads every file of a version, in the cluster or in a local copy, and compares it with the manifest.
     pub async fn verify(&self, release: &Release, copy: Option<&Path>) -> Result<Vec<Mismatch>> {
         let manifest = Manifest::read(&self.fs, &release.directory()).await?;
@@ -137,11 +154,17 @@ impl Releases {
             entries.into_iter().map(|entry| (entry.path, entry.content)).collect();
 
         self.progress.expect(release.info.size);
-        let checks = stream::iter(manifest.files).map(|entry| self.check(&root, found.remove(&entry.path), entry));
+        let checks = stream::iter(manifest.files.iter().cloned())
+            .map(|entry| self.check(&root, found.remove(&entry.path), entry));
         let checked: Vec<Option<Mismatch>> = checks.buffered(CONCURRENT_READS).try_collect().await?;
 
         let unexpected = found.into_keys().map(|path| Mismatch { path, problem: UNEXPECTED });
-        Ok(checked.into_iter().flatten().chain(altered).chain(unexpected).collect())
+        let mut all: Vec<_> = checked.into_iter().flatten().chain(altered).chain(unexpected).collect();
+        if copy.is_none() && all.is_empty() {
+            let outside = Box::pin(tables::pointing_outside(&self.fs, release, &manifest.files)).await?;
+            all.extend(outside.into_iter().map(|path| Mismatch { path, problem: Mismatch::POINTS_OUTSIDE }));
+        }
+        Ok(all)
     }
 
     fn check<'a>(
@@ -206,6 +229,11 @@ impl Releases {
             self.progress.advance(piece.len() as u64);
         }
         file.flush().await.at(&local)?;
+        if tables::keeps_time(&entry.path) {
+            let Timestamp { secs, nanos } = self.fs.metadata(&remote).await?.mtime;
+            let modified = UNIX_EPOCH + Duration::new(secs.max(0).unsigned_abs(), nanos);
+            file.into_std().await.set_modified(modified).at(&local)?;
+        }
 
         if reader.finish().await?.as_ref() != Some(sha256) {
             return Err(Error::Corrupt(format!("{remote} does not match the SHA-256 in its manifest")));

@@ -41,6 +41,7 @@ mod run_search;
 mod siblings;
 mod source;
 mod staging;
+pub(crate) mod tables;
 mod tree;
 mod upload;
 mod uploads;

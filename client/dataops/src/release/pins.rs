@@ -99,22 +99,30 @@ fn in_lazy_mirror(volume: &str, input: &str) -> Error {
     ))
 }
 
-/// A user who may not list the volume pins it by a shared one of its `inputs`.
-async fn pin(staged: &Staged, volume: &Volume, id: u64, inputs: Vec<&str>, what: &str) -> Result<()> {
-    let fs = &staged.ledger.fs;
-    let cred = fs.cred();
-    let mut pinned = volume.pin(cred, id).await;
+/// A user who may not list the volume pins it by a shared one of its `inputs`. The inner error is that of the pin.
+pub(super) async fn pin_by(
+    fs: &Fs,
+    volume: &Volume,
+    id: u64,
+    inputs: Vec<&str>,
+) -> Result<weft_client::Result<Snapshot>> {
+    let mut pinned = volume.pin(fs.cred(), id).await;
     for input in inputs {
         if pinned.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Denied)) {
-            pinned = volume.pin_for(cred, id, fs.metadata(input).await?.ino).await.transpose().unwrap_or(pinned);
+            pinned = volume.pin_for(fs.cred(), id, fs.metadata(input).await?.ino).await.transpose().unwrap_or(pinned);
         }
     }
+    Ok(pinned)
+}
 
+async fn pin(staged: &Staged, volume: &Volume, id: u64, inputs: Vec<&str>, what: &str) -> Result<()> {
+    let fs = &staged.ledger.fs;
+    let pinned = pin_by(fs, volume, id, inputs).await?;
     if pinned.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored)) {
         return Err(in_mirror(&volume.info().name));
     }
     pinned.at(what)?;
-    volume.hold_pin(cred, id, staged.identity().await?).await.at(what)
+    volume.hold_pin(fs.cred(), id, staged.identity().await?).await.at(what)
 }
 
 /// Below feature level 12 it only protects the snapshot, and returns a warning if a mirror may delete that all the same.
@@ -151,7 +159,7 @@ fn first_in<'a>(inputs: &'a [Input], in_volume: &str, in_snapshot: &str) -> Opti
 }
 
 /// The first junction below `dir`, or symlink whose target lies outside it.
-async fn first_exit(fs: &Fs, dir: &str) -> Option<String> {
+pub(super) async fn first_exit(fs: &Fs, dir: &str) -> Option<String> {
     let mut entries = fs.walk_with(dir, WalkOptions::default().same_volume(true));
     while let Some(entry) = entries.next().await {
         // What this user cannot read was not an input.

@@ -1,6 +1,6 @@
 //! Publishing: check the arguments, stage the files, seal them, and switch the tree to the next number.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use futures::future::LocalBoxFuture;
 use serde::Serialize;
@@ -14,6 +14,7 @@ use super::listing::Listing;
 use super::private::Visibility;
 use super::reference::LATEST;
 use super::staging::Staged;
+use super::tables::{self, Target};
 use super::upload::{Previous, Upload, Written};
 use super::{Entry, Git, Info, MANIFEST, Manifest, Provenance, Reference, Release, Releases, Source};
 use super::{manifest, pins, register};
@@ -24,6 +25,8 @@ use crate::path::{join, name};
 
 /// How often a publication starts again after it has lost its staged tree, or its path.
 const MAX_RESTARTS: u32 = 2;
+/// How often it starts again because another one has taken the number for which its tables were relocated.
+const MAX_OVERTAKINGS: u32 = 20;
 
 /// What to record with a version.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -64,6 +67,9 @@ impl Releases {
     /// Publishes a file or directory as the next version of `path`, which is created if necessary. The version
     /// appears whole and sealed, or not at all, and a source that changes meanwhile is an error. From feature level 12,
     /// `@latest` and [`PublishOptions::alias`] move in the same step.
+    ///
+    /// Tables in the source read in the version as they did there, or are refused. In the cluster they are read from a
+    /// snapshot. The source may be the current metadata file of an Iceberg table.
     ///
     /// A source that is itself a release passes on its description, and becomes an input.
     pub async fn publish(&self, source: &Source, path: &str, options: &PublishOptions) -> Result<Published> {
@@ -131,7 +137,9 @@ impl Releases {
         Box::pin(async move {
             let path = draft.path.clone();
             let dependencies: Vec<_> = draft.info.dependencies().cloned().collect();
+            let has_tables = !tables::find(&draft.listing.entries).is_empty();
             let mut restarts = 0..MAX_RESTARTS;
+            let mut overtakings = 0..MAX_OVERTAKINGS;
 
             loop {
                 let staged = match self.stage(&draft).await {
@@ -154,7 +162,8 @@ impl Releases {
                     Err(error) => staged.was_fenced(error).await.unwrap_or(false),
                 };
                 let published = staged.abandon_if_failed(filled).await;
-                if !was_fenced || restarts.next().is_none() {
+                let was_overtaken = has_tables && lost_race(&published) && overtakings.next().is_some();
+                if !was_overtaken && (!was_fenced || restarts.next().is_none()) {
                     return published;
                 }
 
@@ -169,7 +178,9 @@ impl Releases {
 
     async fn stage(&self, draft: &Draft) -> Result<Staged> {
         let ledger = Ledger::create(&self.fs, &draft.path, self.kind, &draft.info.publisher.name).await?;
-        Staged::begin(&ledger, manifest::encode(&draft.info, &draft.provenance, &[]), &draft.origins).await
+        let mut info = draft.info.clone();
+        info.inputs.extend(draft.tables.as_ref().and_then(|source| source.pin.clone()));
+        Staged::begin(&ledger, manifest::encode(&info, &draft.provenance, &[]), &draft.origins).await
     }
 
     /// Leaves the path of a failed publication as it was `before`: absent, or an ordinary directory.
@@ -187,10 +198,11 @@ impl Releases {
     }
 
     /// Uploads a state that the source had as a whole.
-    async fn upload(&self, upload: &Upload<'_>, listing: &mut Listing) -> Result<Written> {
-        let mut uploaded = upload.run(&mut listing.entries).await;
+    async fn upload(&self, upload: &Upload<'_>, listing: &Listing, entries: &mut [Entry]) -> Result<Written> {
+        let mut uploaded = upload.run(entries).await;
         if uploaded.is_ok() {
-            uploaded = listing.check_recent_files().await.and(uploaded);
+            let read = entries.iter().filter(|entry| !upload.blobs.contains_key(&entry.path));
+            uploaded = listing.check_recent_files(read).await.and(uploaded);
         }
 
         // A file that has vanished is better reported as a change.
@@ -208,19 +220,40 @@ impl Releases {
         alias: Option<&'a str>,
     ) -> LocalBoxFuture<'a, Result<Published>> {
         Box::pin(async move {
-            let Draft { info, provenance, mut listing, mut warnings, .. } = draft;
+            let Draft { info, provenance, listing, tables: source, metadata_file, mut warnings, .. } = draft;
             let ledger = &staged.ledger;
             warnings.extend(ledger.empty_trash().await?);
             warnings.extend(pins::take(staged, &info.inputs, &provenance.identities).await?);
+            staged.set_source(&listing.root).await?;
 
-            let root = listing.root.clone();
-            staged.set_source(&root).await?;
-            let previous = previous(ledger).await?;
-            let progress = &*self.progress;
-            let upload = Upload { staged, root: &root, previous, blobs: HashMap::new(), progress, uploaded: 0.into() };
-            let top = self.upload(&upload, &mut listing).await?;
+            // The tables of a version name its directory, so its number is taken to be the next.
+            let frozen = match &source {
+                Some(source) => Box::pin(source.freeze(&self.fs, &listing.scope)).await?,
+                None => None,
+            };
+            let source = source.as_ref().map(|source| source.path.as_str());
+            let listing = frozen.as_ref().map_or(&listing, |frozen| &frozen.listing);
+            let version = if tables::find(&listing.entries).is_empty() { 0 } else { ledger.numbering().await?.next };
+            let target = Target { path: &ledger.path, version, source, metadata_file: metadata_file.as_deref() };
+            let mut prepared = Box::pin(tables::prepare(&self.fs, listing, &target)).await?;
+            warnings.append(&mut prepared.warnings);
 
-            let filled = Filled { info, provenance, entries: listing.entries, top, visibility, base: None };
+            let upload = Upload {
+                staged,
+                root: &listing.root.clone(),
+                live_root: source.filter(|_| frozen.is_some()),
+                previous: previous(ledger).await?,
+                blobs: prepared.blobs,
+                progress: &*self.progress,
+                uploaded: 0.into(),
+            };
+            let top = self.upload(&upload, listing, &mut prepared.entries).await?;
+            if let Some(frozen) = frozen {
+                warnings.extend(frozen.end(&self.fs).await);
+            }
+
+            let place = if prepared.needs_number { Place::At(version) } else { Place::Next };
+            let filled = Filled { info, provenance, entries: prepared.entries, top, visibility, place };
             let release = filled.conclude(&upload, alias, &mut warnings).await?;
             Ok(Published { release, uploaded_bytes: upload.uploaded.into_inner(), warnings })
         })
@@ -235,8 +268,17 @@ pub(super) struct Filled {
     /// The entries of its root.
     pub(super) top: Written,
     pub(super) visibility: Visibility,
-    /// The version that must still be the newest, or 0. Otherwise publishing loses a race.
-    pub(super) base: Option<u64>,
+    pub(super) place: Place,
+}
+
+/// Where a tree must go among the versions. Otherwise publishing loses a race.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Place {
+    Next,
+    /// This version, or 0, must still be the newest.
+    After(u64),
+    /// Its files hold this number.
+    At(u64),
 }
 
 impl Filled {
@@ -247,7 +289,7 @@ impl Filled {
         alias: Option<&str>,
         warnings: &mut Vec<String>,
     ) -> Result<Release> {
-        let Filled { info, provenance, entries, mut top, visibility, base } = self;
+        let Filled { info, provenance, entries, mut top, visibility, place } = self;
         let staged = upload.staged;
         let ledger = &staged.ledger;
         staged.set_listed(visibility).await?;
@@ -257,13 +299,16 @@ impl Filled {
         // The manifest holds the number and is sealed with the tree, so the number cannot be found by retrying.
         let _locks = register::lock(ledger, &info).await?;
         let revision = ledger.revision().await?;
-        if let Some(base) = base
+        if let Place::After(base) = place
             && ledger.names().await?.versions.pop_last().unwrap_or(0) != base
         {
             return Err(weft_client::Error::from(Refusal::Changed).into());
         }
 
         let Numbering { last, next: version, skip, is_skip_new } = ledger.numbering().await?;
+        if matches!(place, Place::At(number) if number != version) {
+            return Err(weft_client::Error::from(Refusal::Changed).into());
+        }
         staged.set_skip(skip).await?;
         if version > last + 1 {
             let why = "the cluster was restored or recovered, and may have lost versions with such numbers";

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::TryStreamExt;
 use weft_client::fs::Fs;
-use weft_client::{Attr, Kind};
+use weft_client::{Attr, Kind, Timestamp};
 
 use crate::catalog::decode_text;
 use crate::error::{At, Error, Result, blocking, optional};
@@ -30,9 +30,10 @@ pub enum Source {
 
 /// The attributes of an entry of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stat {
-    pub(super) kind: Kind,
-    pub(super) size: u64,
+pub(crate) struct Stat {
+    pub(crate) kind: Kind,
+    pub(crate) size: u64,
+    pub(super) modified: Timestamp,
     pub(super) mode: u32,
     /// The device or volume, and the inode.
     pub(super) id: (u64, u64),
@@ -59,6 +60,15 @@ impl Source {
         }
     }
 
+    /// One of its subdirectories, or itself for an empty path.
+    pub(super) fn below(&self, dir: &str) -> Source {
+        match self {
+            Source::Local(root) => Source::Local(below(root, dir)),
+            Source::Cluster(root) if dir.is_empty() => Source::Cluster(root.clone()),
+            Source::Cluster(root) => Source::Cluster(join(root, dir)),
+        }
+    }
+
     /// Follows symlinks.
     pub(super) async fn stat(&self, fs: &Fs, path: &str) -> Result<Stat> {
         match self {
@@ -72,7 +82,7 @@ impl Source {
     }
 
     /// As [`Source::stat`]; `None` if nothing is there.
-    pub(super) async fn find(&self, fs: &Fs, path: &str) -> Result<Option<Stat>> {
+    pub(crate) async fn find(&self, fs: &Fs, path: &str) -> Result<Option<Stat>> {
         match self.stat(fs, path).await {
             Err(Error::Local { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => Ok(None),
             found => optional(found),
@@ -138,6 +148,7 @@ impl Stat {
         Stat {
             kind,
             size: found.len(),
+            modified: Timestamp { secs: found.mtime(), nanos: found.mtime_nsec() as u32 },
             mode: found.mode(),
             id: (found.dev(), found.ino()),
             revision: [nanos(found.mtime(), found.mtime_nsec()), nanos(found.ctime(), found.ctime_nsec())],
@@ -149,6 +160,7 @@ impl Stat {
         Stat {
             kind: attr.kind,
             size: attr.size,
+            modified: attr.mtime,
             mode: attr.mode.into(),
             id: (attr.volume.0, attr.ino.0),
             revision: [attr.ino.0 as i64, attr.version as i64],

@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use weft_client::fs::{self, Fs};
-use weft_client::{Attr, Expect, FileMetadata, Ino, Name, Refusal, Revision, Switch, Volume};
+use weft_client::{Attr, Expect, FileMetadata, Ino, Name, Refusal, Revision, SetAttr, SetTime, Switch, Volume};
 use weft_core::limits::MAX_INLINE;
 
 use super::content::{Reader, changed};
 use super::ledger::CONCURRENCY;
 use super::staging::Staged;
-use super::{Content, Entry, Source};
+use super::{Content, Entry, Source, tables};
 use crate::error::{At, Error, Result, optional};
 use crate::path::{join, name, split};
 use crate::progress::Progress;
@@ -65,6 +65,8 @@ pub(super) enum Blob {
 pub(super) struct Upload<'a> {
     pub(super) staged: &'a Staged,
     pub(super) root: &'a Source,
+    /// If the root is in a snapshot of it: the directory whose unchanged files can share their chunks.
+    pub(super) live_root: Option<&'a str>,
     pub(super) previous: Previous,
     /// By path, the files that are not read from the root.
     pub(super) blobs: HashMap<String, Blob>,
@@ -155,7 +157,7 @@ impl Upload<'_> {
                     None => self.write_chunks(file).await?,
                 };
                 *sha256 = hash;
-                attr
+                if tables::keeps_time(path) { self.keep_time(path, attr).await? } else { attr }
             }
             Content::Symlink { target } => {
                 let made = self.volume().symlink(self.fs().cred(), dir, last.clone(), target.clone().into());
@@ -164,6 +166,13 @@ impl Upload<'_> {
             Content::Directory => unreachable!("directories are created first"),
         };
         Ok((dir, (last, (&attr).into())))
+    }
+
+    /// Gives a file the modification time of its source.
+    async fn keep_time(&self, path: &str, written: Attr) -> Result<Attr> {
+        let Some(source) = self.root.find(self.fs(), path).await? else { return Ok(written) };
+        let set = SetAttr { mtime: Some(SetTime::To(source.modified)), ..SetAttr::default() };
+        self.volume().setattr(self.fs().cred(), written.ino, set).await.at(self.shown(path))
     }
 
     async fn read(&self, file: &NewFile<'_>) -> Result<Reader> {
@@ -245,15 +254,8 @@ impl Upload<'_> {
 
     /// Shares the chunks of the source, or of an equal file of the previous version, if it can.
     async fn share(&self, file: &NewFile<'_>, target: &weft_client::File) -> Result<Option<(Attr, String)>> {
-        if let Source::Cluster(root) = self.root {
-            let source = self.fs().open(join(root, file.path)).await?;
-            let volume = source.handle().volume();
-            if volume.is_live() && volume.info().space == self.volume().info().space {
-                let attr = self.reflink(&source, file, target).await?;
-                // Hash the copy, which cannot change unnoticed.
-                let copy = Reader::cluster(self.fs(), &join(&self.staged.path, file.path), file.size).await?;
-                return Ok(Some((attr, copy.finish_source().await?)));
-            }
+        if let Some(shared) = self.share_source(file, target).await? {
+            return Ok(Some(shared));
         }
 
         // Only a file of a known size is read twice.
@@ -272,6 +274,31 @@ impl Upload<'_> {
             }
             shared => Ok(Some((shared?, hash))),
         }
+    }
+
+    async fn share_source(&self, file: &NewFile<'_>, target: &weft_client::File) -> Result<Option<(Attr, String)>> {
+        let Source::Cluster(root) = self.root else { return Ok(None) };
+        let mut source = self.fs().open(join(root, file.path)).await?;
+        if source.handle().volume().info().space != self.volume().info().space {
+            return Ok(None);
+        }
+
+        let listed = Revision::from(&source.metadata().await?);
+        if let Some(live_root) = self.live_root {
+            let Some(live) = optional(self.fs().open(join(live_root, file.path)).await)? else { return Ok(None) };
+            source = live;
+        }
+        if !source.handle().volume().is_live() || Revision::from(&source.metadata().await?) != listed {
+            return Ok(None);
+        }
+
+        let attr = self.reflink(&source, file, target).await?;
+        if self.live_root.is_some() && Revision::from(&source.metadata().await?) != listed {
+            return Err(changed(file.path.as_ref()));
+        }
+        // Hash the copy, which cannot change unnoticed.
+        let copy = Reader::cluster(self.fs(), &join(&self.staged.path, file.path), file.size).await?;
+        Ok(Some((attr, copy.finish_source().await?)))
     }
 
     async fn reflink(&self, source: &fs::File, file: &NewFile<'_>, target: &weft_client::File) -> Result<Attr> {

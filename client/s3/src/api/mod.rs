@@ -33,6 +33,8 @@ pub(crate) struct Api {
     pub(crate) buckets: String,
     /// The gateway's own identity.
     pub(crate) own: Fs,
+    /// The relocated files of read-only Iceberg tables.
+    pub(crate) views: weft_dataops::RevisionCache,
 }
 
 type Reply<T> = S3Result<S3Response<T>>;
@@ -271,7 +273,7 @@ impl S3 for Api {
         let input = request.input;
         check_version(input.version_id.as_deref())?;
 
-        let object = bucket.open_object(&Key::parse(&input.key)?).await?;
+        let object = bucket.open_for_reading(&input.key, &self.views).await?;
         object.check(conditions!(input), false)?;
         let Selection { bytes, content_range, parts_count, mut headers } =
             select(&object, input.range, input.part_number, input.checksum_mode.is_some())?;
@@ -308,7 +310,7 @@ impl S3 for Api {
         let input = request.input;
         check_version(input.version_id.as_deref())?;
 
-        let object = bucket.open_object(&Key::parse(&input.key)?).await?;
+        let object = bucket.open_for_reading(&input.key, &self.views).await?;
         object.check(conditions!(input), false)?;
         let Selection { bytes, content_range, parts_count, headers } =
             select(&object, input.range, input.part_number, input.checksum_mode.is_some())?;
@@ -423,7 +425,9 @@ impl S3 for Api {
             modified: input.if_match_last_modified_time,
             if_none_match: None,
         };
-        bucket.remove(&Key::parse(&input.key)?, &condition).await?;
+        let key = Key::parse(&input.key)?;
+        bucket.check_unused(&key, &self.views).await?;
+        bucket.remove(&key, &condition).await?;
         Ok(S3Response::with_status(DeleteObjectOutput::default(), StatusCode::NO_CONTENT))
     }
 
@@ -440,7 +444,9 @@ impl S3 for Api {
                 e_tag.map(|etag| if etag.value() == "*" { ETagCondition::Any } else { ETagCondition::ETag(etag) });
             let removed = async {
                 check_version(version_id.as_deref())?;
-                bucket.remove(&Key::parse(&key)?, &Precondition { if_match, size, modified, if_none_match: None }).await
+                let key = Key::parse(&key)?;
+                bucket.check_unused(&key, &self.views).await?;
+                bucket.remove(&key, &Precondition { if_match, size, modified, if_none_match: None }).await
             };
             (removed.await, Some(key), version_id)
         };

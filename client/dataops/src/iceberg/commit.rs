@@ -1,0 +1,96 @@
+//! Commits. One that loses the race for the pointer is checked and applied again.
+
+use std::sync::Arc;
+
+use super::error::{Error, Result, invalid};
+use super::files::Files;
+use super::format::{Commit, Location, Metadata};
+use super::namespaces::Found;
+use super::table::{Listing, Loaded, Next, is_in_place, now_ms};
+use super::{TableName, Warehouse, references, releases};
+use crate::error::blocking;
+use crate::path::join;
+
+const MAX_ATTEMPTS: usize = 100;
+
+impl Warehouse {
+    /// Applies a commit, if its requirements hold. With `assert-create`, it concludes a staged creation.
+    pub async fn commit(&self, name: &TableName, commit: Commit) -> Result<Loaded> {
+        releases::check_writable(&name.namespace)?;
+        let commit = Arc::new(commit);
+        let dir = match self.find(name).await {
+            Err(Error::NoTable(_)) if commit.creates() => return Box::pin(self.commit_creation(name, &commit)).await,
+            found => found?.1.dir,
+        };
+
+        let _turn = dir.turn().await;
+        let mut are_files_checked = false;
+        for _ in 0..MAX_ATTEMPTS {
+            if let Some(loaded) = Box::pin(self.try_commit(name, &commit, &mut are_files_checked)).await? {
+                return Ok(loaded);
+            }
+        }
+        Err(Error::Conflict("too many writers commit to it at once".into()))
+    }
+
+    async fn try_commit(
+        &self,
+        name: &TableName,
+        commit: &Arc<Commit>,
+        are_files_checked: &mut bool,
+    ) -> Result<Option<Loaded>> {
+        let (_, Found { dir, pointer, revision, .. }) = self.find(name).await?;
+        let files = self.files(&dir);
+        let (base, share) = match files.metadata(&pointer.metadata).await {
+            Err(error) if error.is_gone() && self.find(name).await?.1.pointer != pointer => return Ok(None),
+            read => read?,
+        };
+        if !is_in_place(&base, &files) {
+            drop((base, share));
+            return Box::pin(self.relocate(name)).await.map(|()| None);
+        }
+
+        let url = join(&files.shown, &pointer.metadata);
+        if commit.is_part_of(&base) {
+            return Loaded::new(Some(url), base).await.map(Some);
+        }
+
+        let applied = commit.clone();
+        let (table, base) = blocking(move || Ok((applied.apply(Some(&base), now_ms()), base))).await?;
+        let mut table = table?;
+        if table == base {
+            return Loaded::new(Some(url), base).await.map(Some);
+        }
+        if !std::mem::replace(are_files_checked, true) {
+            check_files(&files, &table, commit).await?;
+        }
+
+        let mut dropped = table.succeed(&base, url, now_ms());
+        if table.flag("write.metadata.delete-after-commit.enabled") != Some(true) {
+            dropped.clear();
+        }
+        let next = Next { dir: &dir, pointer, revision: Some(revision), listing: Listing::of_commit(&base, &table) };
+        drop(base);
+
+        let Some(loaded) = self.store(next, table, Some(share)).await? else { return Ok(None) };
+        for path in dropped.iter().filter_map(|url| Location::new(&files.shown).file(url).ok()) {
+            // An engine's removal of orphan files takes what stays.
+            let _ = dir.fs.remove_file(join(&dir.path, path)).await;
+        }
+        Ok(Some(loaded))
+    }
+}
+
+pub(super) async fn check_files(files: &Files, table: &Metadata, commit: &Commit) -> Result<()> {
+    let location = Location::new(&table.location);
+    let added: Vec<_> = commit.added_snapshots().collect();
+    for snapshot in added {
+        match Box::pin(references::check_added(files, &location, snapshot)).await {
+            Err(crate::Error::NotFound(why)) => {
+                return Err(invalid(format!("{why}: if the volume was rolled back or promoted, write the data again")));
+            }
+            checked => checked?,
+        }
+    }
+    Ok(())
+}

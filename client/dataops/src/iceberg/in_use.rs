@@ -1,0 +1,105 @@
+//! Keeps an engine from deleting files that a table needs.
+//!
+//! A removal of orphan files compares a listing with the metadata that the engine has. That is safe while files are
+//! young when they join a table. A promotion or a rollback brings in old ones, which a cached table does not name.
+
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+
+use weft_client::Attr;
+use weft_client::fs::Fs;
+
+use super::Warehouse;
+use super::error::Error;
+use super::format::Location;
+use super::pointer::{POINTER, Pointer};
+use super::references::References;
+use crate::RevisionCache;
+use crate::dir::Dir;
+use crate::error::{Result, visible};
+use crate::governance::now_s;
+use crate::path::{components, join};
+
+/// No removal of orphans takes younger files, and writers delete many, so they are not worth reading all manifests.
+const MIN_AGE_S: i64 = 3600;
+const EXTENSIONS: [&str; 7] = [".parquet", ".avro", ".orc", ".puffin", ".stats", ".json", ".gz"];
+
+/// The hashes of the paths that a table needs.
+struct Needed {
+    hasher: RandomState,
+    hashes: HashSet<u64>,
+}
+
+/// Whether a table of the catalog needs the file at `path`. `fs` is confined to a bucket.
+pub async fn is_in_use(fs: &Fs, path: &str, cache: &RevisionCache) -> Result<bool> {
+    if !EXTENSIONS.iter().any(|extension| path.ends_with(extension)) {
+        return Ok(false);
+    }
+    let Some(file) = visible(fs.symlink_metadata(path).await.map_err(Into::into))? else { return Ok(false) };
+    if file.mtime.secs > now_s() - MIN_AGE_S && !path.ends_with(POINTER) {
+        return Ok(false);
+    }
+
+    // A table that is damaged, or that the caller cannot read, protects nothing.
+    let found = match Box::pin(find(fs, path, cache)).await {
+        Err(Error::Other(crate::Error::Invalid(_))) => None,
+        Err(Error::Other(error)) => visible(Err(error))?,
+        found => found.ok(),
+    };
+    Ok(found == Some(true))
+}
+
+async fn find(fs: &Fs, path: &str, cache: &RevisionCache) -> super::Result<bool> {
+    let bucket = Warehouse::within(fs).await?;
+    let mut dir = bucket.root.clone();
+    let mut parts = components(path).peekable();
+    let (pointer, revision) = loop {
+        let Some(part) = parts.next().filter(|_| parts.peek().is_some()) else { return Ok(false) };
+        let Some(below) = dir.subdirectory(part).await? else { return Ok(false) };
+        dir = below;
+        if let Some(found) = dir.unreported().read_revision::<Pointer>(POINTER).await? {
+            break found;
+        }
+    };
+
+    let path = parts.collect::<Vec<_>>().join("/");
+    let pointer = pointer.checked(&dir.path)?;
+    let is_needed = path == POINTER || {
+        let needed = Box::pin(needed(&bucket, &dir, &pointer, &revision, cache)).await?;
+        needed.hashes.contains(&needed.hasher.hash_one(&path))
+    };
+    Ok(is_needed && bucket.is_named(&dir, &pointer).await?)
+}
+
+async fn needed(
+    bucket: &Warehouse,
+    dir: &Dir,
+    pointer: &Pointer,
+    revision: &Attr,
+    cache: &RevisionCache,
+) -> Result<Arc<Needed>> {
+    /// The keys of one request are deleted together, and one of them reads the manifests for all.
+    static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+    let part = join("needed", &pointer.metadata);
+    if let Some(needed) = cache.get(revision, &part) {
+        return Ok(needed);
+    }
+    let _turn = TURN.lock().await;
+    if let Some(needed) = cache.get(revision, &part) {
+        return Ok(needed);
+    }
+
+    let files = bucket.files(dir);
+    let (table, _share) = files.metadata(&pointer.metadata).await?;
+    let location = Location::new(&table.location);
+    let statistics = table.statistics_files().filter_map(|url| location.file(url).ok());
+    let paths = References::of(&files, &table).await?.live.into_keys().chain(statistics);
+
+    let hasher = RandomState::new();
+    let hashes: HashSet<u64> = paths.chain([pointer.metadata.clone()]).map(|path| hasher.hash_one(path)).collect();
+    let needed = Arc::new(Needed { hasher, hashes });
+    cache.put(revision, &part, needed.clone(), needed.hashes.len() * size_of::<u64>());
+    Ok(needed)
+}

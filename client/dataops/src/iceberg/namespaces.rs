@@ -1,0 +1,284 @@
+//! Namespaces: directories with a `.iceberg` directory, which holds their properties and the names of their tables.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+use weft_client::{Attr, Expect, Kind};
+
+use super::error::{Error, Result, invalid};
+use super::names::{self, TableName, escape, namespace_path, unescape};
+use super::pointer::{POINTER, Pointer};
+use super::{Warehouse, releases};
+use crate::dir::{Dir, encode};
+use crate::path::split;
+use crate::release::FileLock;
+
+pub(crate) const NAMES_DIR: &str = ".iceberg";
+pub(crate) const PROPERTIES: &str = "namespace.json";
+/// Its holder gives out names in the namespace, or drops it.
+const LOCK: &str = "lock";
+pub(crate) const ENTRY_SUFFIX: &str = ".table";
+/// Trino puts new tables below it.
+const LOCATION: &str = "location";
+const CONCURRENCY: usize = 32;
+
+type Properties = BTreeMap<String, String>;
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    properties: Properties,
+}
+
+/// A table's name in its namespace.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Entry {
+    /// The way from the namespace to the table's directory. It is relative, so a copy never leads to its origin.
+    pub(crate) directory: String,
+}
+
+/// The REST specification's `UpdateNamespacePropertiesResponse`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct PropertyChanges {
+    /// The keys that were set.
+    pub updated: Vec<String>,
+    /// The keys that were removed.
+    pub removed: Vec<String>,
+    /// The keys to remove that the namespace did not have.
+    pub missing: Vec<String>,
+}
+
+pub(super) struct Namespace {
+    pub(super) dir: Dir,
+    names: Dir,
+}
+
+/// A table that has a name.
+pub(super) struct Found {
+    pub(super) dir: Dir,
+    pub(super) pointer: Pointer,
+    /// That of the pointer's file.
+    pub(super) revision: Attr,
+    /// That of the entry in the namespace.
+    entry_revision: Attr,
+}
+
+impl Warehouse {
+    /// The namespaces in `parent`, which is empty for the top.
+    pub async fn namespaces(&self, parent: &[String]) -> Result<Vec<Vec<String>>> {
+        let dir = match parent {
+            [] => self.root.clone(),
+            _ if releases::reference(parent).is_some() => return Ok(Vec::new()),
+            _ => self.namespace(parent).await?.dir,
+        };
+
+        let name_of = |(escaped, attr): (String, Attr)| {
+            let dir = dir.listed(&escaped, attr);
+            async move {
+                match Namespace::of(dir).await {
+                    Err(Error::Other(error)) if error.is_denied() || error.is_gone() => Ok(None),
+                    found => Ok::<_, Error>(found?.and(unescape(&escaped))),
+                }
+            }
+        };
+        let names = stream::iter(dir.subdirectories().await?).map(name_of).buffered(CONCURRENCY);
+        let names: Vec<Option<String>> = names.try_collect().await?;
+        Ok(names.into_iter().flatten().map(|name| [parent, &[name]].concat()).collect())
+    }
+
+    /// Creates a namespace, in a directory that may exist. Returns its properties.
+    pub async fn create_namespace(&self, namespace: &[String], mut properties: Properties) -> Result<Properties> {
+        releases::check_writable(namespace)?;
+        let path = namespace_path(namespace)?;
+        self.take_location(&path, &mut properties)?;
+
+        let parent = match &namespace[..namespace.len() - 1] {
+            [] => self.root.clone(),
+            parent => self.namespace(parent).await?.dir,
+        };
+        let dir = self.make(&parent, split(&path).1).await?;
+        if dir.entry(POINTER).await?.is_some() {
+            return Err(Error::Exists(format!("{} is the directory of a table", self.url(&path))));
+        }
+
+        let names = self.make(&dir, NAMES_DIR).await?;
+        if !names.swap(PROPERTIES, encode(&Stored { properties: properties.clone() }), None).await? {
+            return Err(Error::Exists(format!("the namespace {} already exists", namespace.join("."))));
+        }
+        properties.insert(LOCATION.into(), self.url(&path));
+        Ok(properties)
+    }
+
+    /// The properties of a namespace. They include its `location`.
+    pub async fn namespace_properties(&self, namespace: &[String]) -> Result<Properties> {
+        if releases::reference(namespace).is_some() {
+            return Ok(Properties::from([(LOCATION.into(), self.url(""))]));
+        }
+
+        let Namespace { dir, names } = self.namespace(namespace).await?;
+        let Stored { mut properties } = names.read(PROPERTIES).await?.ok_or_else(|| no_namespace(namespace))?;
+        properties.insert(LOCATION.into(), self.url(&dir.path));
+        Ok(properties)
+    }
+
+    /// Sets and removes properties, all or none.
+    pub async fn update_namespace(
+        &self,
+        namespace: &[String],
+        mut updates: Properties,
+        removals: BTreeSet<String>,
+    ) -> Result<PropertyChanges> {
+        releases::check_writable(namespace)?;
+        let found = self.namespace(namespace).await?;
+        let updated = updates.keys().cloned().collect();
+        self.take_location(&found.dir.path, &mut updates)?;
+
+        let _lock = found.lock(namespace).await?;
+        let stored = found.names.read_revision(PROPERTIES).await?;
+        let (Stored { mut properties }, revision) = stored.ok_or_else(|| no_namespace(namespace))?;
+        let (removed, missing) = removals.into_iter().partition(|key| properties.remove(key).is_some());
+        properties.extend(updates);
+
+        if !found.names.swap(PROPERTIES, encode(&Stored { properties }), Some(revision)).await? {
+            return Err(Error::Conflict("the namespace's properties were replaced".into()));
+        }
+        Ok(PropertyChanges { updated, removed, missing })
+    }
+
+    /// Drops a namespace without tables and namespaces. Its directory stays, with its policies and any other files.
+    pub async fn drop_namespace(&self, namespace: &[String]) -> Result<()> {
+        releases::check_writable(namespace)?;
+        let found = self.namespace(namespace).await?;
+        let _lock = found.lock(namespace).await?;
+
+        if !self.tables(namespace).await?.is_empty() || !self.namespaces(namespace).await?.is_empty() {
+            return Err(Error::NotEmpty(namespace.join(".")));
+        }
+        Ok(found.names.remove(PROPERTIES).await?)
+    }
+
+    /// The tables of a namespace, including those that the caller may not read.
+    pub async fn tables(&self, namespace: &[String]) -> Result<Vec<TableName>> {
+        if let Some(at) = releases::reference(namespace) {
+            let names = Box::pin(self.released_tables(&at)).await?;
+            return Ok(names.iter().map(|name| TableName::new(namespace, name)).collect());
+        }
+
+        let found = &self.namespace(namespace).await?;
+        let entries = found.names.entries_of_kind(Kind::File).await?;
+        let names: Vec<String> =
+            entries.iter().filter_map(|(entry, _)| unescape(entry.strip_suffix(ENTRY_SUFFIX)?)).collect();
+
+        let check = |name: String| async move {
+            let exists = match self.find_in(found, &name).await {
+                Err(Error::Other(error)) if !error.is_transient() => true,
+                table => table?.is_some(),
+            };
+            Ok::<_, Error>(exists.then(|| TableName::new(namespace, &name)))
+        };
+        let tables: Vec<Option<TableName>> = stream::iter(names).map(check).buffered(CONCURRENCY).try_collect().await?;
+        Ok(tables.into_iter().flatten().collect())
+    }
+
+    pub(super) async fn namespace(&self, namespace: &[String]) -> Result<Namespace> {
+        let Some(dir) = self.directory(&namespace_path(namespace)?).await? else { return Err(no_namespace(namespace)) };
+        Namespace::of(dir).await?.ok_or_else(|| no_namespace(namespace))
+    }
+
+    /// An entry that leads to no table of that name is left over from an interrupted call, and counts as absent.
+    pub(super) async fn find_in(&self, namespace: &Namespace, name: &str) -> Result<Option<Found>> {
+        let entry = namespace.names.unreported().read_revision::<Entry>(&entry_name(name)?).await?;
+        let Some((entry, entry_revision)) = entry else { return Ok(None) };
+        let Some(path) = names::follow(&namespace.dir.path, &entry.directory) else { return Ok(None) };
+        let Some(dir) = self.directory(&path).await? else { return Ok(None) };
+        let Some((pointer, revision)) = dir.unreported().read_revision::<Pointer>(POINTER).await? else {
+            return Ok(None);
+        };
+
+        let pointer = pointer.checked(&self.url(&path))?;
+        let is_named = pointer.name == Some(namespace.name_for(&dir, name));
+        Ok(is_named.then_some(Found { dir, pointer, revision, entry_revision }))
+    }
+
+    /// Whether a name leads to the directory with this pointer. None does to a copy.
+    pub(super) async fn is_named(&self, dir: &Dir, pointer: &Pointer) -> Result<bool> {
+        let Some(name) = &pointer.name else { return Ok(false) };
+        let Some(namespace) = names::follow(&dir.path, &name.namespace) else { return Ok(false) };
+        Ok(self.directory_of(&namespace, &name.table).await?.is_some_and(|found| found.path == dir.path))
+    }
+
+    /// The directory of a table, by the path of its namespace and its name.
+    pub(super) async fn directory_of(&self, namespace: &str, name: &str) -> Result<Option<Dir>> {
+        let Some(dir) = self.directory(namespace).await? else { return Ok(None) };
+        let Some(namespace) = Namespace::of(dir).await? else { return Ok(None) };
+        Ok(self.find_in(&namespace, name).await?.map(|found| found.dir))
+    }
+
+    /// Tidies up after a table has lost its name. Another may have taken that since.
+    pub(super) async fn remove_entry(&self, namespace: &Namespace, name: &str, former: &Found) {
+        let Ok(entry) = entry_name(name) else { return };
+        if self.has_own_policy(&former.dir).await {
+            return;
+        }
+        if let Err(error) = namespace.names.remove_revision(&entry, &former.entry_revision).await {
+            tracing::debug!(%error, "an entry without a table stays");
+        }
+    }
+
+    /// The location follows from the name, so that a clone has its own.
+    fn take_location(&self, path: &str, properties: &mut Properties) -> Result<()> {
+        let url = self.url(path);
+        match properties.remove(LOCATION) {
+            Some(given) if super::format::Location::new(&given).as_str() != url => {
+                Err(invalid(format!("the location of this namespace is always {url}: leave out the property")))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Namespace {
+    pub(super) async fn of(dir: Dir) -> Result<Option<Namespace>> {
+        let Some(names) = dir.subdirectory(NAMES_DIR).await? else { return Ok(None) };
+        Ok(names.entry(PROPERTIES).await?.map(|_| Namespace { dir, names }))
+    }
+
+    /// Fails if the namespace has been dropped meanwhile.
+    pub(super) async fn lock(&self, shown: &[String]) -> Result<FileLock> {
+        let (lock, _) = self.names.lock(LOCK).await?;
+        self.names.entry(PROPERTIES).await?.map(|_| lock).ok_or_else(|| no_namespace(shown))
+    }
+
+    pub(super) fn name_for(&self, table: &Dir, name: &str) -> super::pointer::Name {
+        super::pointer::Name { namespace: names::relative(&table.path, &self.dir.path), table: name.into() }
+    }
+
+    /// The caller holds the lock, and has found the name free. It takes effect with the table's pointer.
+    pub(super) async fn put_entry(&self, name: &str, table: &Dir, _lock: &FileLock) -> Result<()> {
+        let entry = Entry { directory: names::relative(&self.dir.path, &table.path) };
+        self.names.put(&entry_name(name)?, encode(&entry), None, Expect::Any).await?;
+        Ok(())
+    }
+
+    /// Where the entry of a free name leads, if it has stayed.
+    pub(super) async fn former_path(&self, name: &str) -> Result<Option<String>> {
+        let entry = self.names.unreported().read::<Entry>(&entry_name(name)?).await?;
+        Ok(entry.and_then(|entry| names::follow(&self.dir.path, &entry.directory)))
+    }
+}
+
+/// For the path of an entry: that of its namespace, and the escaped name.
+pub(crate) fn entry_of(path: &str) -> Option<(&str, &str)> {
+    let (names, file) = split(path);
+    let (namespace, last) = split(names);
+    Some((namespace, file.strip_suffix(ENTRY_SUFFIX).filter(|_| last == NAMES_DIR)?))
+}
+
+fn entry_name(table: &str) -> Result<String> {
+    Ok(escape(table)? + ENTRY_SUFFIX)
+}
+
+fn no_namespace(namespace: &[String]) -> Error {
+    Error::NoNamespace(namespace.join("."))
+}
