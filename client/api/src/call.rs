@@ -54,7 +54,8 @@ impl Call {
         let (head, body) = request.into_parts();
         let decode = |part: &str| String::from_utf8_lossy(&urlencoding::decode_binary(part.as_bytes())).into_owned();
         let path: Vec<String> = head.uri.path().split('/').filter(|part| !part.is_empty()).map(decode).collect();
-        let protocol = if path.first().is_some_and(|api| api == "hub") { "hub" } else { "mlflow" };
+        let protocol = ["hub", "iceberg"].into_iter().find(|api| path.first().is_some_and(|first| first == api));
+        let protocol = protocol.unwrap_or("mlflow");
         Call { head, path, is_known: false, user: String::new(), protocol, address, body, unread: Bytes::new() }
     }
 
@@ -175,7 +176,10 @@ pub(crate) fn ok(value: &impl Serialize) -> Result {
 }
 
 pub(crate) fn json_response(status: StatusCode, value: &impl Serialize) -> Response<Body> {
-    let json = Bytes::from(serde_json::to_vec(value).expect("the keys are strings"));
+    json_bytes(status, serde_json::to_vec(value).expect("the keys are strings").into())
+}
+
+pub(crate) fn json_bytes(status: StatusCode, json: Bytes) -> Response<Body> {
     let mut response = Response::new(Full::new(json).map_err(BoxError::from).boxed_unsync());
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));

@@ -1,4 +1,5 @@
-//! MLflow's REST API and the Hugging Face Hub's, as fronts on [`weft_dataops`]. See `docs/guide/mlflow.md` and `hub.md`.
+//! MLflow's REST API, the Hugging Face Hub's and Iceberg's REST catalog, as fronts on [`weft_dataops`]. See
+//! `docs/guide/mlflow.md`, `hub.md` and `iceberg.md`.
 //!
 //! A gateway keeps no state of its own, and runs each request as the user of its access key.
 
@@ -6,6 +7,7 @@ mod allowance;
 mod call;
 mod error;
 mod hub;
+mod iceberg;
 mod memory;
 mod mlflow;
 mod server;
@@ -41,6 +43,10 @@ pub struct Options {
     pub url: Option<String>,
     /// The same for the console. It takes the place of `console_port`.
     pub console_url: Option<String>,
+    /// The port of the S3 gateway on the same host, through which engines read the files of Iceberg tables.
+    pub s3_port: Option<u16>,
+    /// Its URL. It takes the place of `s3_port`.
+    pub s3_url: Option<String>,
     /// The limits of the listener.
     pub limits: Limits,
 }
@@ -58,6 +64,8 @@ impl Options {
             connect,
             url: None,
             console_url: None,
+            s3_port: None,
+            s3_url: None,
             limits: Limits::default(),
         }
     }

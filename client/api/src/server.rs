@@ -1,4 +1,4 @@
-//! What the two APIs share: routing, access keys, the roots of searches, and metrics.
+//! What the APIs share: routing, access keys, the roots of searches, and metrics.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use weft_listener::{Body, Service, Status, text};
 
 use crate::call::Call;
 use crate::error::{Cause, Error, Result};
-use crate::{Options, hub, mlflow};
+use crate::{Options, hub, iceberg, mlflow};
 
 const CACHE_BYTES: usize = 128 << 20;
 const MAX_USERS: usize = 512;
@@ -76,6 +76,16 @@ impl Server {
         }
     }
 
+    /// The URL of the S3 gateway for this client, if one is known.
+    pub(crate) fn s3_url(&self, call: &Call) -> Result<Option<String>> {
+        let (None, Some(port)) = (&self.options.s3_url, self.options.s3_port) else {
+            return Ok(self.options.s3_url.clone());
+        };
+
+        let scheme = if self.options.tls.is_some() { "https" } else { "http" };
+        Ok(Some(format!("{scheme}://{}:{port}", self.requested_origin(call)?.1.host())))
+    }
+
     /// The scheme, and the host with its port, by which the client has reached this gateway.
     fn requested_origin(&self, call: &Call) -> Result<(&'static str, Authority)> {
         let is_secure = self.options.tls.is_some() || call.header("x-forwarded-proto") == Some("https");
@@ -92,7 +102,7 @@ impl Server {
         let Some(Ok(location)) = console.map(|url| HeaderValue::try_from(format!("{url}/experiments"))) else {
             return text(
                 StatusCode::OK,
-                "Weft serves MLflow at /mlflow and the Hub at /hub. Its console shows the runs.",
+                "Weft serves MLflow at /mlflow, the Hub at /hub and Iceberg at /iceberg. Its console shows the runs.",
             );
         };
 
@@ -193,8 +203,10 @@ impl Service for Server {
                 ("mlflow", mlflow::answer(self, &mut call, rest).await.unwrap_or_else(Error::for_mlflow))
             }
             ["hub", rest @ ..] => ("hub", hub::respond(self, &mut call, rest).await),
+            ["iceberg", ..] => ("iceberg", iceberg::respond(self, &mut call).await),
             _ => {
-                let remedy = "MLFLOW_TRACKING_URI must end in /mlflow, and HF_ENDPOINT in /hub";
+                let remedy =
+                    "MLFLOW_TRACKING_URI must end in /mlflow, HF_ENDPOINT in /hub, and a catalog's URI in /iceberg";
                 return text(StatusCode::NOT_FOUND, remedy);
             }
         };

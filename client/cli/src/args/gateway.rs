@@ -31,8 +31,8 @@ pub(crate) struct GatewayArgs {
     /// Also accept the bucket in the host, as BUCKET.NAME
     #[arg(long, value_name = "NAME")]
     pub(crate) s3_domain: Option<String>,
-    /// The URL of S3 that people are told with a new key, if it is not on the console's host
-    #[arg(long, value_name = "URL", value_parser = public_url, requires = "ui")]
+    /// The URL of S3 that people are told with a new key, and engines with an Iceberg table, if it is not on this host
+    #[arg(long, value_name = "URL", value_parser = public_url)]
     pub(crate) s3_url: Option<String>,
     /// Serve Kafka at HOST:PORT, or :PORT for loopback. Port 0 picks a free one
     #[arg(long, value_name = "ADDR", value_parser = listen_address, group = "protocol")]
@@ -57,7 +57,7 @@ pub(crate) struct GatewayArgs {
     /// The console's URL behind a proxy or a load balancer, such as https://weft.example.org
     #[arg(long, value_name = "URL", value_parser = console_url)]
     pub(crate) ui_url: Option<Url>,
-    /// Serve MLflow's API below /mlflow and the Hugging Face Hub's below /hub, at HOST:PORT, or :PORT for loopback
+    /// Serve MLflow at /mlflow, the Hugging Face Hub at /hub and an Iceberg catalog at /iceberg, on HOST:PORT, or :PORT for loopback
     #[arg(long, value_name = "ADDR", value_parser = listen_address, group = "protocol")]
     pub(crate) api: Option<String>,
     /// The URL of --api behind a proxy or a load balancer. People are told it, and the Hub's uploads go to it

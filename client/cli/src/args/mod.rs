@@ -260,7 +260,7 @@ Examples:
     #[command(after_help = "\
 Example:
   weft mount --background --cache-dir /nvme/cache --cache-size 500G /mnt/weft
-  weft warm /mnt/weft/datasets/images/@latest")]
+  weft warm /mnt/weft$(weft dataset path /datasets/images@latest)")]
     Warm(WarmArgs),
     /// Measure a file system for about a minute: large files, small files and fsync
     ///
@@ -357,7 +357,7 @@ Examples:
     /// Manage access keys, with which users log in to a gateway
     #[command(arg_required_else_help = true)]
     Key(WithJson<KeyCommand>),
-    /// Serve the cluster's files over S3, its event streams to Kafka clients, MLflow, the Hub and the web console
+    /// Serve the cluster's files over S3, its event streams to Kafka clients, MLflow, the Hub, Iceberg and the console
     ///
     /// Each request runs as the user of its access key. The gateway's own credential needs the role `gateway` or
     /// `admin`. It keeps no state, so any number can run.
@@ -371,6 +371,7 @@ Examples:
 
 MLflow's clients need MLFLOW_TRACKING_URI=http://ADDR/mlflow, with the key and its secret in MLFLOW_TRACKING_USERNAME
 and MLFLOW_TRACKING_PASSWORD. The Hub's need HF_ENDPOINT=http://ADDR/hub, HF_TOKEN=KEY:SECRET and HF_HUB_DISABLE_XET=1.
+An Iceberg REST catalog has the URI http://ADDR/iceberg, the token KEY:SECRET, and a bucket as its warehouse.
 
 On each port, /.weft/health and /.weft/metrics need no key. SIGTERM or Ctrl-C finishes the requests in flight.")]
     Gateway(Box<GatewayArgs>),

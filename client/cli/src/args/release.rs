@@ -43,7 +43,8 @@ pub(crate) enum DatasetCommand {
     ///
     /// The version appears whole and immutable, at PATH/VERSION on every mount. Files that the previous version has are
     /// not uploaded again. The git commit of the working directory is recorded. A .weftignore file leaves out entries
-    /// as a .gitignore does. A source that is itself a release passes on its description.
+    /// as a .gitignore does. A source that is itself a release passes on its description. Iceberg and
+    /// Delta tables and the output of Spark's streams are published as one of their commits, also while they are written.
     #[command(after_help = "\
 Examples:
   weft dataset publish weft:/data/sales /datasets/sales -m 'March export'
@@ -109,6 +110,25 @@ Examples:
         #[arg(value_name = "PATH@REF")]
         release: Reference,
     },
+    /// Print the fixed path of a version, or its S3 URL
+    ///
+    /// An engine that reads many files through an alias gets a mix of two versions if the alias moves meanwhile. Give it
+    /// this path instead.
+    #[command(after_help = "\
+Examples:
+  duckdb -c \"FROM '/mnt/weft$(weft dataset path /datasets/sales@latest)/*.parquet'\"
+  spark-submit job.py \"$(weft dataset path /datasets/sales@approved --s3)\"")]
+    Path {
+        /// REF is a version, an alias, or `latest`, the default
+        #[arg(value_name = "PATH@REF")]
+        release: Reference,
+        /// Print s3://BUCKET/PATH
+        #[arg(long)]
+        s3: bool,
+        /// The gateway's directory of buckets
+        #[arg(long, value_name = "PATH", default_value = "/", requires = "s3")]
+        buckets: String,
+    },
     /// Show who published, promoted, rolled back and retired what, and when
     #[command(after_help = "Example:\n  weft model history /models/churn")]
     History {
@@ -143,7 +163,7 @@ Examples:
   weft model verify /models/churn@7
   weft model verify /models/churn@7 ./churn
 
-The exit code is 1 if a file is missing, changed or unexpected.")]
+The exit code is 1 if a file is missing, changed or unexpected, or if a table in the version needs files outside it.")]
     Verify {
         /// REF is a version, an alias or `latest`
         #[arg(value_name = "PATH@REF")]

@@ -7,6 +7,7 @@ use weft_client::fs::Fs;
 use weft_client::site::NodeStatus;
 use weft_client::stall::{LONG_GRACE, StallTimer, stalled};
 use weft_client::{Client, Error, Refusal, Snapshot, Timestamp, UnfinishedPromotion, Volume};
+use weft_dataops::iceberg::ForeignTables;
 use weft_dataops::locate::has_public_path;
 use weft_dataops::promotion::{self, Promoted};
 
@@ -65,6 +66,7 @@ pub(crate) async fn clone(
     let made = with_junction_hint(made, name, &doing)?;
     super::governance::tenant::allocate(&client, made.info().tenant).await;
     super::governance::not_strict::warn_of_junction(&client, at.as_ref()).await;
+    warn_of_foreign_tables(&client, name, &snapshot.volume).await;
 
     let mut shown = VolumeJson::from(made.info());
     shown.junction = at.as_ref().map(ClusterPath::to_string);
@@ -76,6 +78,34 @@ pub(crate) async fn clone(
     }
 
     close(&client).await
+}
+
+/// Tables with absolute paths still lead to the origin's files. The clone exists already, so a failure is only noted.
+async fn warn_of_foreign_tables(client: &Client, clone: &str, origin: &str) {
+    let search = async { ForeignTables::find(&Fs::of_volume(client.clone(), system::cred(), clone).await?).await };
+    let found = search.await.unwrap_or_default();
+    let some = |dirs: &[String]| match dirs {
+        [] => None,
+        [only] => Some(format!("{only:?}")),
+        [first, rest @ ..] => Some(format!("{first:?} and {} more", rest.len())),
+    };
+
+    let danger = format!("in the clone still changes or deletes the files of volume {origin}");
+    if let Some(dirs) = some(&found.iceberg) {
+        output::note(format!(
+            "warning: another catalog's Iceberg tables are at {dirs}. A write or a purge through that catalog {danger}: \
+             register them with Weft's catalog instead"
+        ));
+    } else if !found.is_complete {
+        output::note(format!(
+            "not all of the volume was searched for Iceberg tables of other catalogs: a write to such a table {danger}"
+        ));
+    }
+    if let Some(dirs) = some(&found.spark_streams) {
+        output::note(format!(
+            "warning: Spark finds no rows in a clone of a stream's output, as at {dirs}: publish it as a dataset instead"
+        ));
+    }
 }
 
 /// JSON output for two swapped volumes.

@@ -33,7 +33,7 @@ pub(crate) struct S3 {
     own: Fs,
 }
 
-/// MLflow and the Hub. They have connections of their own, which cache nothing.
+/// MLflow, the Hub and the Iceberg catalog. They have connections of their own, which cache nothing.
 pub(crate) struct Api {
     options: weft_api::Options,
     fs: Fs,
@@ -99,6 +99,8 @@ impl Gateway {
         options.console_port = port(&ui);
         options.console_url = args.ui_url.as_ref().map(|url| url.origin().ascii_serialization());
         options.url.clone_from(&args.api_url);
+        options.s3_port = port(&s3);
+        options.s3_url.clone_from(&args.s3_url);
         options.limits = limits(&args);
         options.mlflow_redirect = args.mlflow_redirect;
 

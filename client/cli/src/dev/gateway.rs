@@ -62,6 +62,10 @@ pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failur
         lines += &format!("\nMLflow and the Hub are at {address}:\n  export MLFLOW_TRACKING_URI={address}/mlflow");
         lines += &format!(" MLFLOW_TRACKING_USERNAME={id} MLFLOW_TRACKING_PASSWORD={secret}\n");
         lines += &format!("  export HF_ENDPOINT={address}/hub HF_TOKEN={id}:{secret} HF_HUB_DISABLE_XET=1");
+        lines += &format!("\nThe Iceberg catalog is at {address}/iceberg:\n");
+        lines += &format!(
+            "  export PYICEBERG_CATALOG__WEFT__URI={address}/iceberg PYICEBERG_CATALOG__WEFT__TOKEN={id}:{secret}"
+        );
     }
 
     if let Some(Service { address, .. }) = &gateway.ui {

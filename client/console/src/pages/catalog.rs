@@ -11,6 +11,7 @@ use serde::Deserialize;
 use weft_client::fs::Fs;
 use weft_dataops::catalog::{Catalog, Entry, KINDS, Listed, Search};
 use weft_dataops::governance::requests;
+use weft_dataops::iceberg::Summary;
 use weft_dataops::release::{Kind, Reference, Releases};
 
 use super::tracking::runs_url;
@@ -54,6 +55,19 @@ async fn first_rows(fs: &Fs, path: &str) -> Result<Markup> {
     let location = format!("{}/{}", release.directory(), file.path);
     let rows = preview::render(fs, location.as_ref()).await?;
     Ok(html! { h2 { "First rows of " a href=(url("/files", &location)) { (file.path) } } div.sample { (rows) } })
+}
+
+fn history(iceberg: &Summary) -> Markup {
+    let count = |rows: Option<u64>| rows.map_or("–".into(), |rows| rows.to_string());
+    html! {
+        h2 { "History" }
+        (table(&["Snapshot", "Time", "Operation", "Rows added", "Rows in files"], html! { @for each in &iceberg.snapshots {
+            tr {
+                th scope="row" { (each.id) @if each.is_current { " " (tag("good", "current")) } }
+                td { (each.time) } td { (each.operation) } td { (count(each.added_rows)) } td { (count(each.total_rows)) }
+            }
+        } }))
+    }
 }
 
 pub(crate) async fn search(
@@ -147,6 +161,9 @@ pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extens
     let dir = if is_release { format!("{path}/@latest") } else { path.clone() };
     let card = if listed.access { preview::render(&fs, format!("{dir}/README.md").as_ref()).await.ok() } else { None };
 
+    let iceberg = if listed.access { Box::pin(Summary::read(&fs, &dir)).await.ok().flatten() } else { None };
+    let columns = iceberg.as_ref().map_or(columns, |table| &table.columns);
+
     let strict = fs.client().strict_policies().await?;
     let may_inherit = is_release && listed.policies.iter().any(|policy| strict.contains(policy));
 
@@ -170,6 +187,7 @@ pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extens
                 tr { th scope="row" { (column.name) } td { (column.kind.as_deref().unwrap_or("–")) } }
             } }))
         }
+        @if let Some(table) = iceberg.as_ref().filter(|table| !table.snapshots.is_empty()) { (history(table)) }
         @if !versions.is_empty() {
             h2 { "Versions" }
             p.labels {

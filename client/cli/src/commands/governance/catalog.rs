@@ -1,8 +1,10 @@
 //! `weft catalog`.
 
+use serde::Serialize;
 use serde_json::json;
 use weft_client::fs::Fs;
 use weft_dataops::catalog::{Catalog, Entry, Listed, Search};
+use weft_dataops::iceberg::{SnapshotSummary, Summary};
 
 use super::{fields, safe, show, table, warn};
 use crate::args::CatalogCommand;
@@ -28,7 +30,12 @@ pub(crate) async fn run(fs: &Fs, command: CatalogCommand, json: bool) -> Result<
                 table(["PATH", "KIND", "ACCESS", "SIZE", "OWNER", "TITLE"], found.iter().map(row), "no entries match")
             })
         }
-        CatalogCommand::Show { path } => show(json, &catalog.show(&path).await.doing("show the entry")?, describe),
+        CatalogCommand::Show { path } => {
+            let listed = catalog.show(&path).await.doing("show the entry")?;
+            let may_have_history = listed.access && listed.entry.tags.iter().any(|tag| tag == "iceberg");
+            let iceberg = if may_have_history { Summary::read(fs, &listed.entry.path).await } else { Ok(None) };
+            show(json, &Shown { listed, iceberg: iceberg.doing("read the table")? }, describe)
+        }
         CatalogCommand::Add { path } => {
             let (entry, warnings) = catalog.add(&path).await.doing("add to the catalog")?;
             warn(&warnings);
@@ -41,7 +48,24 @@ pub(crate) async fn run(fs: &Fs, command: CatalogCommand, json: bool) -> Result<
     }
 }
 
-fn describe(Listed { entry, access, policies }: &Listed) -> String {
+#[derive(Serialize)]
+struct Shown {
+    #[serde(flatten)]
+    listed: Listed,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    iceberg: Option<Summary>,
+}
+
+fn history(iceberg: &Summary) -> String {
+    let count = |rows: Option<u64>| rows.map(|rows| rows.to_string()).unwrap_or_default();
+    let row = |each: &SnapshotSummary| {
+        let id = format!("{}{}", each.id, if each.is_current { " (current)" } else { "" });
+        [id, each.time.clone(), each.operation.clone(), count(each.added_rows), count(each.total_rows)]
+    };
+    table(["SNAPSHOT", "TIME", "OPERATION", "ROWS ADDED", "ROWS IN FILES"], iceberg.snapshots.iter().map(row), "")
+}
+
+fn describe(Shown { listed: Listed { entry, access, policies }, iceberg }: &Shown) -> String {
     let Entry { path, kind, title, description, tags, owner, size, versions, columns } = entry.clone();
     let access = match (access, policies.is_empty()) {
         (true, _) => "yes".into(),
@@ -62,5 +86,6 @@ fn describe(Listed { entry, access, policies }: &Listed) -> String {
     ]);
     let columns =
         table(["COLUMN", "TYPE"], columns.into_iter().map(|each| [each.name, each.kind.unwrap_or_default()]), "");
-    format!("{about}\n\n{columns}").trim_end().into()
+    let history = iceberg.as_ref().map(history).unwrap_or_default();
+    format!("{about}\n\n{}\n\n{history}", columns.trim_end()).trim_end().into()
 }

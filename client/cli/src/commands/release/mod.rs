@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::json;
 use weft_dataops::Error;
-use weft_dataops::release::{Annotation, Details, Kind, PruneOptions, Query, Ref, Reference, Releases};
+use weft_dataops::release::{Annotation, Details, Kind, Mismatch, PruneOptions, Query, Ref, Reference, Releases};
 
 pub(crate) use self::publish::publish;
 pub(crate) use self::run::{env_run, serve};
@@ -77,6 +77,19 @@ async fn dispatch(releases: &Releases, command: ReleaseCommand, json: bool) -> R
             warn(&pruned.warnings);
             print(json, &pruned, || text::pruned(&pruned))
         }
+        ReleaseCommand::Path { release, s3, buckets } => {
+            let release = releases.show(&release).await.doing("find the version")?;
+            releases.check_directory(&release).await.doing("find the version")?;
+            let directory = release.directory();
+            let url =
+                directory.strip_prefix(&format!("{}/", buckets.trim_end_matches('/'))).map(|key| format!("s3://{key}"));
+            let line = if s3 { url.as_ref() } else { Some(&directory) };
+            let line = line.ok_or_else(|| Failure::usage(format!("{directory} is in no bucket below {buckets}")))?;
+
+            let shown =
+                json!({ "path": release.path, "version": release.info.version, "directory": directory, "url": url });
+            print(json, &shown, || format!("{line}\n"))
+        }
         ReleaseCommand::History { path } => {
             let events = releases.history(&path).await.doing("read the history")?;
             print(json, &events, || text::history(&events))
@@ -102,6 +115,10 @@ async fn dispatch(releases: &Releases, command: ReleaseCommand, json: bool) -> R
             let what = dir.map_or_else(|| release.directory(), |dir| dir.display().to_string());
             if found.is_empty() {
                 Ok(())
+            } else if found.iter().all(|each| each.problem == Mismatch::POINTS_OUTSIDE) {
+                let failure =
+                    Failure::new(format!("{release} is intact, but a table in it reads the files of its source"));
+                Err(failure.hint(format!("publish it again, with the source weft:{release}")))
             } else {
                 Err(Failure::new(format!("{what} does not match the manifest of {release}")))
             }
