@@ -122,6 +122,15 @@ pub fn uv() -> PathBuf {
 /// # Panics
 /// It cannot be installed.
 pub fn conda_package(package: &str) -> PathBuf {
+    conda(package, &[])
+}
+
+/// As [`conda_package`], without its dependencies.
+pub fn conda_package_alone(package: &str) -> PathBuf {
+    conda(package, &["--no-deps"])
+}
+
+fn conda(package: &str, options: &[&str]) -> PathBuf {
     let test = std::env::current_exe().expect("path of the test");
     let tools = test.ancestors().nth(3).expect("the target directory").join("tools");
     let prefix = tools.join(package.replace('=', "-"));
@@ -132,7 +141,8 @@ pub fn conda_package(package: &str) -> PathBuf {
         say(&format!("installing {package} into {}, once", prefix.display()));
         let mut install = Command::new("micromamba");
         install.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"]);
-        let output = install.arg(&prefix).arg(package).stdin(Stdio::null()).output().expect("run micromamba");
+        let output =
+            install.arg(&prefix).args(options).arg(package).stdin(Stdio::null()).output().expect("run micromamba");
         assert!(output.status.success(), "cannot install {package}:\n{}", String::from_utf8_lossy(&output.stderr));
         fs::write(complete, "").expect("mark the installation as complete");
     }

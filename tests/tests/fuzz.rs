@@ -26,7 +26,8 @@ use weft_proto::fuzzing::encode;
 use weft_tests::fuzz::alloc_limit::{Counting, peak_allocation};
 use weft_tests::fuzz::mutate::mutate;
 use weft_tests::fuzz::{
-    BODIES, Body, access, chunk, codec, filter, folder, kafka, log, machine, pieces, raft, settings, trust, wire,
+    BODIES, Body, access, chunk, codec, filter, folder, iceberg, kafka, log, machine, pieces, raft, settings, trust,
+    wire,
 };
 
 #[global_allocator]
@@ -125,6 +126,11 @@ fn settings_survive_arbitrary_text() {
 #[test]
 fn search_filters_survive_arbitrary_text() {
     run("filter", filter::body);
+}
+
+#[test]
+fn iceberg_files_and_commits_survive_arbitrary_bytes() {
+    run("iceberg", iceberg::body);
 }
 
 #[test]

@@ -9,6 +9,7 @@ pub mod chunk;
 pub mod codec;
 pub mod filter;
 pub mod folder;
+pub mod iceberg;
 pub mod kafka;
 pub mod log;
 pub mod machine;
@@ -23,11 +24,12 @@ pub mod wire;
 pub type Body = fn(&[u8]);
 
 /// The bodies, by the name of their fuzz target and corpus directory.
-pub const BODIES: [(&str, Body); 13] = [
+pub const BODIES: [(&str, Body); 14] = [
     ("access", access::body),
     ("chunk", chunk::body),
     ("codec", codec::body),
     ("filter", filter::body),
+    ("iceberg", iceberg::body),
     ("folder", folder::body),
     ("kafka", kafka::body),
     ("log", log::body),

@@ -2,6 +2,7 @@
 
 mod browser;
 mod hub;
+mod iceberg;
 mod kafka;
 mod mlflow;
 mod python;

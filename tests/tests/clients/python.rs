@@ -87,7 +87,7 @@ fn the_tables_guide_runs_with_documents() {
 }
 
 #[test]
-#[ignore = "long tier: installs Delta, Lance and Iceberg"]
+#[ignore = "long tier: installs Delta and Lance"]
 fn the_tables_guide_runs_with_every_format() {
     let mut cluster = Cluster::start(3);
     let mount = cluster.mount();

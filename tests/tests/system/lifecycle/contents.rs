@@ -21,6 +21,8 @@ pub(super) struct Contents {
     /// Whether each run is active, by its number.
     pub(super) runs: BTreeMap<u64, bool>,
     pub(super) records: Vec<u64>,
+    /// The number in the one file of the Iceberg table, once it has one.
+    pub(super) table: Option<u64>,
     /// The number of records that the one consumer group has committed.
     pub(super) offset: usize,
 }

@@ -19,6 +19,7 @@ mod removal;
 mod restrictions;
 mod site;
 mod steps;
+mod tables;
 mod tracking;
 mod watcher;
 mod ways;
@@ -46,16 +47,18 @@ const STEPS: usize = 32;
 const STEPS_AFTER_MOVE: usize = 3;
 /// The positions and kinds of the steps that an even seed does not leave to chance. Random steps seldom lead to a
 /// rollback, and the quick tier has only one seed.
-const PLANNED: [(usize, &str); 12] = [
+const PLANNED: [(usize, &str); 14] = [
     (0, "train"),
     (1, "publish-dataset"),
     (2, "end-sign-in"),
+    (7, "commit-table"),
     (8, "mkdir"),
     (9, "put"),
     (10, "snapshot"),
     (11, "lift"),
     (12, "erase"),
     (14, "rename-above-junctions"),
+    (15, "commit-table"),
     (17, "undelete-models"),
     (20, "resume-rollback"),
     (21, "promote"),
@@ -92,6 +95,7 @@ impl Run {
         home.serve(&mut self.script, self.has_mounts);
         let number = self.model.log_run();
         home.take(&mut self.script, &Call::LogRun(number).by(USERS[0]));
+        home.create_table();
         self.writers.fill(&home, &mut self.script);
         home.check_recorded(&Step::default()).await;
 
@@ -149,6 +153,9 @@ impl Run {
         let has_removal = step.event.is_some() || self.steps_taken.is_multiple_of(STEPS_PER_REMOVAL);
         let removal = if has_removal { Removal::begin(site, &mut self.script).await } else { None };
         self.take(site, &step).await;
+        if let Some((volume, number)) = &step.table_commit {
+            site.commit_table(volume, *number).await;
+        }
         if let Some(dir) = &step.job {
             site.start_job(dir).await;
         }
@@ -190,6 +197,7 @@ impl Run {
         self.person.check(site).await;
         site.check_releases(&self.model).await;
         site.check_tracking(&self.model);
+        site.check_tables(&self.model);
         site.check_topic(&self.model, true);
         self.told.check(&site.admin, &self.model).await;
     }

@@ -83,6 +83,7 @@ impl Run {
         self.person.check(&away).await;
         away.check_files(&self.model, self.script.0.len()).await;
         away.check_releases(&self.model).await;
+        away.check_tables(&self.model);
         away.check_restrictions(&self.model, self.steps_taken).await;
 
         away.run(&mut self.script, format!("weft mirror delete {MAIN}"));
@@ -91,6 +92,7 @@ impl Run {
         away.check_releases(&self.model).await;
         away.check_restrictions(&self.model, self.steps_taken + 1).await;
         away.check_tracking(&self.model);
+        away.check_tables(&self.model);
         away.check_topic(&self.model, false);
 
         drop(home);

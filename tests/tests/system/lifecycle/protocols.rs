@@ -35,13 +35,22 @@ pub(super) fn call_api(port: u16, key: &Key, line: &str, body: &str) -> io::Resu
 }
 
 fn request(port: u16, line: &str, headers: &str, body: &str) -> io::Result<(u16, String)> {
+    let (status, body) = request_bytes(port, line, headers, body)?;
+    Ok((status, String::from_utf8(body).map_err(io::Error::other)?))
+}
+
+fn request_bytes(port: u16, line: &str, headers: &str, body: &str) -> io::Result<(u16, Vec<u8>)> {
     let mut stream = connect(port)?;
     stream.write_all(format!("{line} HTTP/1.0\r\nhost: localhost\r\n{headers}\r\n{body}").as_bytes())?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text)?;
+    let mut reply = Vec::new();
+    stream.read_to_end(&mut reply)?;
 
-    let (head, body) = text.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
-    Ok((head[9..12].parse().unwrap(), body.into()))
+    let end = reply.windows(4).position(|bytes| bytes == b"\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+    Ok((String::from_utf8_lossy(&reply[9..12]).parse().unwrap(), reply.split_off(end + 4)))
+}
+
+pub(super) fn get_bytes(port: u16, key: &Key, path: &str) -> io::Result<(u16, Vec<u8>)> {
+    request_bytes(port, &format!("GET {path}"), &signed_headers(key, "GET", path), "")
 }
 
 pub(super) fn get_object(port: u16, key: &Key, path: &str) -> io::Result<(u16, String)> {

@@ -52,6 +52,7 @@ const KINDS: &[(&str, u32, Choose)] = &[
     ("produce", 3, |it| it.produce()),
     ("commit", 2, |it| it.commit()),
     ("govern-topic", 1, |it| it.govern_topic().map(Step::under_writers)),
+    ("commit-table", 3, |it| it.commit_table()),
     ("log-run", 3, |it| it.log_run()),
     ("delete-run", 2, |it| it.delete_run()),
     ("register", 3, |it| it.register()),
@@ -74,6 +75,8 @@ pub(super) struct Step {
     pub(super) commit: Option<usize>,
     /// What the user does afterwards through MLflow's API.
     pub(super) call: Option<Call>,
+    /// The volume whose Iceberg table gets this number afterwards.
+    pub(super) table_commit: Option<(String, u64)>,
     /// What the command does to the writers, if they run during it.
     pub(super) event: Option<Event>,
     /// The directory of a job that starts afterwards.
@@ -99,6 +102,7 @@ impl Default for Step {
             recorded: None,
             commit: None,
             call: None,
+            table_commit: None,
             event: None,
             job: None,
             begun: None,

@@ -1,0 +1,246 @@
+"""The calls of the Iceberg catalog, bad input, and other users."""
+
+import json
+
+import pytest
+import requests
+from conftest import Gateway, new_key, unique, wait_until
+from lake import Lake, create, numbers, rows
+from pyiceberg import exceptions
+from pyiceberg.types import StringType
+
+
+@pytest.fixture(scope="module")
+def lake():
+    with Lake() as lake:
+        yield lake
+
+
+def user(lake, tmp_path, uid):
+    name = unique()
+    lake.weft("user", "add", name, "--uids", uid, "--gids", uid, "--out", tmp_path / name)
+    return name, new_key("--user", name)
+
+
+def test_namespaces_nest_and_take_any_name(lake):
+    name, catalog = lake.warehouse()
+    for odd in ("a/b", "..", ".snapshot", "Zürich +%", "~41"):
+        catalog.create_namespace(("sales", odd), {"k": odd})
+        assert ("sales", odd) in catalog.list_namespaces("sales")
+        assert numbers(create(catalog, 1, name=("sales", odd, f"t {odd}"))) == [1]
+        assert catalog.list_tables(("sales", odd)) == [("sales", odd, f"t {odd}")]
+
+    assert catalog.list_namespaces() == [("sales",)]
+    assert catalog.load_namespace_properties("sales") == {"location": f"s3://{name}/sales"}
+    changes = catalog.update_namespace_properties(("sales", "a/b"), {"k", "none"}, {"new": "1"})
+    assert (changes.removed, changes.missing, changes.updated) == (["k"], ["none"], ["new"])
+
+    with pytest.raises(exceptions.NamespaceNotEmptyError):
+        catalog.drop_namespace("sales")
+    with pytest.raises(exceptions.BadRequestError, match="230 bytes"):
+        catalog.create_namespace("n" * 231)
+
+
+def test_a_name_is_never_given_the_files_of_another_table(lake):
+    name, catalog = lake.warehouse()
+    first = create(catalog, 1)
+    catalog.create_namespace("old")
+    catalog.rename_table("sales.orders", "old.orders")
+    second = create(catalog, 2)
+    catalog.drop_table("sales.orders")
+    create(catalog, 3)
+    catalog.purge_table("sales.orders")
+
+    assert numbers(catalog.load_table("old.orders")) == [1]
+    with pytest.raises(exceptions.TableAlreadyExistsError, match="another table"):
+        catalog.register_table("sales.twin", first.metadata_location)
+    for location in (first.location(), f"{first.location()}/data/inner"):
+        with pytest.raises(exceptions.TableAlreadyExistsError):
+            create(catalog, location=location)
+    for location in (f"s3://{name}/sales", f"s3://{name}/old/t", f"s3://{name}/sales/../x", "file:///tmp/t"):
+        with pytest.raises(exceptions.BadRequestError):
+            create(catalog, location=location)
+
+    lake.weft("put", __file__, f"{second.location().removeprefix('s3:/')}/data/mine")
+    assert numbers(catalog.register_table("sales.again", second.metadata_location)) == [2]
+    catalog.purge_table("sales.again")
+    assert lake.files(name).count(".parquet") == 1 and "mine" in lake.files(name)
+
+
+def test_a_copied_directory_does_not_lead_to_its_origin(lake):
+    name, catalog = lake.warehouse()
+    create(catalog, 1)
+    lake.weft("cp", "-r", f"/{name}/sales", f"/{name}/copy")
+
+    catalog.load_table("copy.orders").append(rows(2))
+    assert numbers(catalog.load_table("copy.orders")) == [1, 2]
+    catalog.purge_table("copy.orders")
+    assert numbers(catalog.load_table("sales.orders")) == [1]
+
+    lake.weft("rm", "-r", f"/{name}/sales/orders")
+    assert catalog.list_tables("sales") == []
+    create(catalog)
+
+
+def test_a_staged_table_appears_with_its_commit(lake):
+    name, catalog = lake.warehouse()
+    loser = catalog.create_table_transaction("sales.orders", rows().schema)
+    with catalog.create_table_transaction("sales.orders", rows().schema) as staged:
+        staged.append(rows(1))
+        assert not catalog.table_exists("sales.orders")
+
+    with pytest.raises(exceptions.CommitFailedException):
+        loser.commit_transaction()
+    assert numbers(catalog.load_table("sales.orders")) == [1]
+    catalog.purge_table("sales.orders")
+    assert "orders" not in lake.files(name)
+
+
+def test_bad_commits_change_nothing(lake):
+    name, catalog = lake.warehouse()
+    table, other = create(catalog, 1), create(catalog, 2, name="sales.other")
+    path = f"{name}/namespaces/sales/tables/orders"
+    before = lake.files(name)
+
+    def snapshot(url):
+        new = {"snapshot-id": 5, "sequence-number": 9, "timestamp-ms": 1, "manifest-list": url}
+        return {"action": "add-snapshot", "snapshot": new}
+
+    def schema(*fields):
+        fields = [{"id": at, "name": name, "type": kind, "required": False} for at, name, kind in fields]
+        return {"action": "add-schema", "schema": {"type": "struct", "schema-id": 1, "fields": fields}}
+
+    for bad in (
+        {"action": "nonsense"},
+        {"action": "upgrade-format-version", "format-version": 1},
+        {"action": "upgrade-format-version", "format-version": 4},
+        {"action": "set-current-schema", "schema-id": 7},
+        {"action": "remove-schemas", "schema-ids": [0]},
+        {"action": "set-location", "location": other.location()},
+        {"action": "set-properties", "updates": {"write.data.path": other.location()}},
+        {"action": "set-snapshot-ref", "ref-name": "main", "type": "branch", "snapshot-id": 7},
+        {"action": "assign-uuid", "uuid": str(other.metadata.table_uuid)},
+        schema((1, "a", "long"), (1, "b", "long")),
+        schema((1, "a", "decimal(99,1)")),
+        snapshot(other.current_snapshot().manifest_list),
+        snapshot(f"{table.location()}/metadata/missing.avro"),
+        snapshot(table.metadata_location),
+    ):
+        updates = [{"action": "set-properties", "updates": {"a": "b"}}, bad]
+        reply = lake.call("POST", path, json={"requirements": [], "updates": updates})
+        assert (reply.status_code, reply.json()["error"]["type"]) == (400, "BadRequestException"), (bad, reply.text)
+
+    for body in ("", "{", "[" * 10_000, '{"updates": []}', " " * (5 << 20)):
+        assert lake.call("POST", path, data=body).status_code == 400
+    with pytest.raises(exceptions.BadRequestError, match="outside the table"):
+        table.add_files([task.file.file_path for task in other.scan().plan_files()])
+
+    assert catalog.load_table("sales.orders").metadata_location == table.metadata_location
+    assert lake.files(name).count(".json") == before.count(".json")
+
+
+def test_a_repeated_commit_counts_once(lake):
+    name, catalog = lake.warehouse()
+    transaction = create(catalog).transaction()
+    transaction.append(rows(1))
+    parts = {"requirements": transaction._requirements, "updates": transaction._updates}
+    body = {key: [json.loads(each.model_dump_json()) for each in all] for key, all in parts.items()}
+
+    first, second = (lake.call("POST", f"{name}/namespaces/sales/tables/orders", json=body) for _ in range(2))
+    assert first.ok and first.json() == second.json()
+
+
+def test_tables_are_in_the_catalog_with_their_history(lake):
+    name, catalog = lake.warehouse()
+    table = create(catalog, 1, 2, properties={"comment": "All orders"})
+    table.update_schema().add_column("city", StringType()).commit()
+    create(catalog, name="sales.private", properties={"weft.listed": "false"})
+
+    shown = json.loads(lake.weft("catalog", "show", f"/{name}/sales/orders", "--json"))
+    assert (shown["kind"], shown["description"], shown["tags"]) == ("table", "All orders", ["iceberg"])
+    assert [column["name"] for column in shown["columns"]] == ["n", "city"] and shown["size"] > 0
+    assert [(each["operation"], each["added_rows"]) for each in shown["iceberg"]["snapshots"]] == [("append", 2)]
+
+    catalog.drop_table("sales.orders")
+    assert name not in lake.weft("catalog", "search", "--kind", "table")
+
+
+def test_policies_hold_for_tables_and_their_copies(lake, tmp_path):
+    name, catalog = lake.warehouse()
+    create(catalog, 1)
+    (colleague, writes), (reader, reads), (_, denied) = (user(lake, tmp_path, uid) for uid in (2001, 2002, 2003))
+    lake.weft("share", f"/{name}/sales", "--with", f"u:{colleague}", "--write")
+    writers = f"u:admin | u:{colleague}"
+    lake.weft("policy", "create", name, "--read", f"{writers} | u:{reader}", "--write", writers)
+    lake.weft("policy", "attach", name, f"/{name}/sales")
+
+    lake.catalog(name, writes).load_table("sales.orders").append(rows(2))
+    create(lake.catalog(name, writes), 3, name="sales.theirs")
+    catalog.load_table("sales.theirs").append(rows(4))
+    lake.weft("snapshot", "create", f"{name}@then")
+    lake.weft("volume", "clone", f"{name}@then", f"{name}-clone")
+
+    for warehouse in (name, f"{name}@then", f"{name}-clone"):
+        theirs = lake.catalog(warehouse, reads)
+        table = theirs.load_table("sales.orders")
+        assert numbers(table) == [1, 2]
+        with pytest.raises(exceptions.ForbiddenError):
+            theirs.purge_table("sales.orders")
+        with pytest.raises(exceptions.ForbiddenError):
+            theirs.rename_table("sales.orders", "sales.new")
+        with pytest.raises(exceptions.ForbiddenError):
+            lake.catalog(warehouse, denied).load_table("sales.orders")
+
+        # The gateway has the relocated files in its cache.
+        keys = {"s3.access-key-id": denied["access_key"], "s3.secret-access-key": denied["secret_key"]}
+        with pytest.raises(OSError):
+            type(table.io)(table.io.properties | keys).new_input(table.current_snapshot().manifest_list).open().read()
+
+    catalog.create_namespace("open")
+    create(catalog, name="open.t")
+    with pytest.raises(exceptions.ForbiddenError, match=f"policy {name}"):
+        catalog.rename_table("open.t", "sales.t")
+
+    lake.weft("key", "revoke", reads["access_key"])
+    wait_until(lambda: lake.call("GET", f"{name}/namespaces", reads).status_code == 401)
+
+
+@pytest.mark.parametrize("directory", ["pii", "pii-with-a-suffix"])
+def test_a_name_keeps_its_policy_when_its_table_is_replaced(lake, directory):
+    name, catalog = lake.warehouse()
+    location = f"s3://{name}/sales/{directory}"
+    create(catalog, 1, name="sales.pii", location=location)
+    lake.weft("policy", "create", name, "--read", "u:admin", "--write", "u:admin")
+    lake.weft("policy", "attach", name, f"/{name}/sales/{directory}")
+    catalog.purge_table("sales.pii")
+
+    create(catalog, 2, name="sales.open")
+    with pytest.raises(exceptions.ForbiddenError, match=f"policy {name}"):
+        catalog.rename_table("sales.open", "sales.pii")
+    with pytest.raises(exceptions.ForbiddenError, match=f"policy {name}"):
+        create(catalog, name="sales.pii", location=f"{location}-other")
+    assert numbers(create(catalog, 3, name="sales.pii", location=location)) == [3]
+
+
+def test_a_read_after_a_promotion_keeps_the_owner(lake, tmp_path):
+    name, catalog = lake.warehouse()
+    create(catalog, 1)
+    colleague, key = user(lake, tmp_path, 2004)
+    lake.weft("share", f"/{name}/sales", "--with", f"u:{colleague}", "--write")
+    lake.weft("snapshot", "create", f"{name}@then")
+    lake.weft("volume", "clone", f"{name}@then", f"{name}-clone")
+    lake.catalog(f"{name}-clone").load_table("sales.orders")
+    lake.weft("volume", "promote", f"{name}-clone")
+
+    assert numbers(lake.catalog(name, key).load_table("sales.orders")) == [1]
+    assert colleague not in lake.weft("catalog", "show", f"/{name}/sales/orders")
+
+
+def test_errors_of_the_set_up_name_the_remedy(lake):
+    assert "warehouse" in lake.call("GET", "config").json()["error"]["message"]
+    assert "weft volume create" in lake.call("GET", "config?warehouse=none").text
+    assert lake.call("GET", "config?warehouse=..", {"access_key": "a", "secret_key": "b"}).status_code == 401
+
+    with Gateway() as without_s3:
+        login = (lake.key["access_key"], lake.key["secret_key"])
+        assert "--s3" in requests.get(f"{without_s3.url}/iceberg/v1/config", auth=login, timeout=60).text
