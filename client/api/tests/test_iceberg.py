@@ -205,20 +205,22 @@ def test_policies_hold_for_tables_and_their_copies(lake, tmp_path):
     wait_until(lambda: lake.call("GET", f"{name}/namespaces", reads).status_code == 401)
 
 
-@pytest.mark.parametrize("directory", ["pii", "pii-with-a-suffix"])
-def test_a_name_keeps_its_policy_when_its_table_is_replaced(lake, directory):
+@pytest.mark.parametrize(
+    "directory, governed", [("pii", "pii"), ("pii-2", "pii-2"), ("secret/pii", "secret"), ("pii", "pii/data")]
+)
+def test_a_name_keeps_its_policy_when_its_table_is_replaced(lake, directory, governed):
     name, catalog = lake.warehouse()
     location = f"s3://{name}/sales/{directory}"
     create(catalog, 1, name="sales.pii", location=location)
     lake.weft("policy", "create", name, "--read", "u:admin", "--write", "u:admin")
-    lake.weft("policy", "attach", name, f"/{name}/sales/{directory}")
+    lake.weft("policy", "attach", name, f"/{name}/sales/{governed}")
     catalog.purge_table("sales.pii")
 
     create(catalog, 2, name="sales.open")
     with pytest.raises(exceptions.ForbiddenError, match=f"policy {name}"):
         catalog.rename_table("sales.open", "sales.pii")
     with pytest.raises(exceptions.ForbiddenError, match=f"policy {name}"):
-        create(catalog, name="sales.pii", location=f"{location}-other")
+        create(catalog, name="sales.pii", location=f"s3://{name}/sales/other")
     assert numbers(create(catalog, 3, name="sales.pii", location=location)) == [3]
 
 

@@ -218,7 +218,7 @@ impl Warehouse {
     /// Tidies up after a table has lost its name. Another may have taken that since.
     pub(super) async fn remove_entry(&self, namespace: &Namespace, name: &str, former: &Found) {
         let Ok(entry) = entry_name(name) else { return };
-        if self.has_own_policy(&former.dir).await {
+        if self.has_own_policy(&former.dir, &namespace.dir).await {
             return;
         }
         if let Err(error) = namespace.names.remove_revision(&entry, &former.entry_revision).await {

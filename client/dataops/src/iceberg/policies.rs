@@ -1,8 +1,6 @@
 //! Policies are on directories, and a table stays in its own. So a name is given only to a table whose directory has the
 //! policies that the name had, or would have at its own place.
 
-use std::collections::BTreeMap;
-
 use super::Warehouse;
 use super::error::{Error, Result};
 use super::names::escape;
@@ -27,38 +25,48 @@ impl Warehouse {
         };
 
         // A policy stays on its path when the directory there is removed.
-        let mut attached = self.attached().await?;
-        let mut needed = vec![(expected.path, inherited.policies.clone())];
-        for path in [Some(join(&namespace.dir.path, escaped)), namespace.former_path(name).await?] {
-            needed.extend(path.and_then(|path| attached.remove_entry(&path)));
-        }
+        let places = [Some(join(&namespace.dir.path, escaped)), namespace.former_path(name).await?];
+        let mut needed = self.attached().await?;
+        needed.retain(|(path, _)| {
+            !is_within(path, &table.path) && places.iter().flatten().any(|place| overlap(path, place))
+        });
+        needed.push((expected.path, inherited.policies.clone()));
 
         let mut needed = needed.iter().flat_map(|(path, policies)| policies.iter().map(move |policy| (path, policy)));
         let Some((path, policy)) = needed.find(|(_, policy)| !present.policies.contains(policy)) else { return Ok(()) };
         let why = format!(
-            "{}{path}, which this name stands or stood for, is under policy {policy}, but the table's files are in {}: \
-             create it at that location, or have a governor attach the policy to its directory or namespace",
+            "this name is under policy {policy}, by {}{path}, but the table's files are in {}: create it at the \
+             name's former location, or have a governor attach the policy to its directory or namespace",
             self.path,
             self.cluster_path(table)
         );
         Err(crate::Error::Denied(why).into())
     }
 
-    /// Whether a former name of the table must remember its directory. In doubt it does.
-    pub(super) async fn has_own_policy(&self, table: &Dir) -> bool {
-        self.cluster.client().is_authenticated()
-            && !self.attached().await.is_ok_and(|attached| !attached.contains_key(&table.path))
+    /// Whether a table has policies that its namespace lacks. In doubt it has.
+    pub(super) async fn has_own_policy(&self, table: &Dir, namespace: &Dir) -> bool {
+        let is_own = |(path, _): &(String, _)| overlap(path, &table.path) && !is_within(&namespace.path, path);
+        self.cluster.client().is_authenticated() && !self.attached().await.is_ok_and(|all| !all.iter().any(is_own))
     }
 
     /// The policies that are attached in the warehouse, by their paths there.
-    async fn attached(&self) -> Result<BTreeMap<String, Vec<String>>> {
+    async fn attached(&self) -> Result<Vec<(String, Vec<String>)>> {
         let all = self.root.volume.attachments(self.root.fs.cred()).await.at(&self.path)?.unwrap_or_default();
         if all.is_empty() {
-            return Ok(BTreeMap::new());
+            return Ok(all);
         }
 
         let bucket = &self.path[volume_root(&self.cluster, &self.path).await?.len()..];
-        let inside = |(path, policies): (String, _)| Some((path.strip_prefix(bucket)?.to_string(), policies));
+        let inside =
+            |(path, policies): (String, _)| is_within(&path, bucket).then(|| (path[bucket.len()..].into(), policies));
         Ok(all.into_iter().filter_map(inside).collect())
     }
+}
+
+fn is_within(path: &str, dir: &str) -> bool {
+    path.strip_prefix(dir.trim_end_matches('/')).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+fn overlap(a: &str, b: &str) -> bool {
+    is_within(a, b) || is_within(b, a)
 }
