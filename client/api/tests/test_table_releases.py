@@ -135,6 +135,40 @@ def test_a_namespace_is_published_with_the_tables_that_it_has(lake):
     assert "renamed from another namespace" in failure("dataset", "publish", f"weft:/{name}/attic", f"/{name}/attic2")
 
 
+def test_a_namespace_is_never_published_with_one_table_in_the_place_of_another(lake):
+    name, catalog = lake.warehouse()
+    create(catalog, 1)
+    create(catalog, 2, name="sales.rebuilt")
+    create(catalog, 3, name="sales.eu")
+    catalog.rename_table("sales.orders", "sales.old one")
+    catalog.rename_table("sales.rebuilt", "sales.orders")
+    catalog.drop_table("sales.eu")
+    catalog.create_namespace("sales.eu")
+    create(catalog, 4, name="sales.eu.kept")
+
+    def published(excluded):
+        publish(f"weft:/{name}/sales", f"/{name}/all", "--exclude", excluded)
+        return {table[1]: numbers(catalog.load_table(table)) for table in catalog.list_tables("@latest")}
+
+    assert "the wrong one" in failure("dataset", "publish", f"weft:/{name}/sales", f"/{name}/all")
+    assert published("old one") == {"all/orders": [2], "all/eu/kept": [4]}
+    assert published("orders") == {"all/eu/kept": [4]}
+    publish(f"weft:/{name}/sales/old one", f"/{name}/old")
+    assert numbers(catalog.load_table(("@latest", "old"))) == [1]
+    assert "? or #" in failure("dataset", "publish", f"weft:/{name}/sales/orders", f"/{name}/a#b")
+
+
+def test_a_table_of_two_formats_keeps_the_files_of_both(lake):
+    name, catalog = lake.warehouse()
+    create(catalog, 1)
+    wait_until((MOUNT / name / "sales/orders").exists)
+    write_deltalake(MOUNT / name / "sales/orders", rows(2))
+    publish(f"weft:/{name}/sales/orders", f"/{name}/both")
+
+    assert numbers(catalog.load_table(("@1", "both"))) == [1]
+    assert DeltaTable(MOUNT / name / "both/1").to_pyarrow_table() == rows(2)
+
+
 def test_a_version_in_a_clone_says_that_its_directory_reads_the_origin(lake):
     name, catalog = lake.warehouse()
     create(catalog, 1)
@@ -154,7 +188,7 @@ def test_s3_deletes_only_the_old_files_that_a_table_does_not_need(lake):
     directory = MOUNT / name / "sales/orders"
     wait_until(directory.exists)
     (directory / "data/orphan.parquet").write_text("")
-    files = [path for path in directory.rglob("*") if path.is_file()]
+    files = [path for path in directory.parent.rglob("*") if path.is_file()]
 
     def sweep():
         for path in files:
@@ -170,6 +204,7 @@ def test_s3_deletes_only_the_old_files_that_a_table_does_not_need(lake):
     assert ".parquet" not in lake.files(name)
 
     # As Spark's purge leaves it.
+    catalog.create_namespace_if_not_exists("sales")
     (directory / "data/k=1").mkdir(parents=True, exist_ok=True)
     assert create(catalog).location() == table.location()
 
@@ -181,8 +216,8 @@ def test_a_delta_table_is_refused_without_a_file_that_it_needs(volume, tmp_path)
             DeltaTable(tmp_path).create_checkpoint()
 
     publish(tmp_path, f"/{volume}/d", "--exclude", "k=gone")
-    for needed in ("k=a*", "k=c"):
-        assert "missing or excluded" in failure("dataset", "publish", tmp_path, f"/{volume}/d", "--exclude", needed)
+    for needed in ("k=a*", "k=c", "*.json"):
+        assert "excluded" in failure("dataset", "publish", tmp_path, f"/{volume}/d", "--exclude", needed)
 
 
 def test_a_delta_table_is_published_under_its_writer(volume):

@@ -41,7 +41,10 @@ impl Bucket {
         if key.is_directory || found(Box::pin(is_in_use(&self.fs, &key.path, cache)).await)? != Some(true) {
             return Ok(());
         }
-        Err(s3_error!(AccessDenied, "an Iceberg table needs this file: load the table again, or drop it first"))
+        Err(s3_error!(
+            AccessDenied,
+            "an Iceberg table needs this file: load the table again, or drop it, or use `weft rm`"
+        ))
     }
 
     async fn open_below(&self, url: &str, key: &str, views: &RevisionCache) -> S3Result<Object> {

@@ -13,17 +13,18 @@ use weft_client::fs::Fs;
 use super::Warehouse;
 use super::error::Error;
 use super::format::Location;
+use super::names::unescape;
+use super::namespaces::{NAMES_DIR, PROPERTIES, entry_of};
 use super::pointer::{POINTER, Pointer};
 use super::references::References;
 use crate::RevisionCache;
 use crate::dir::Dir;
 use crate::error::{Result, visible};
 use crate::governance::now_s;
-use crate::path::{components, join};
+use crate::path::{components, join, split};
 
 /// No removal of orphans takes younger files, and writers delete many, so they are not worth reading all manifests.
 const MIN_AGE_S: i64 = 3600;
-const EXTENSIONS: [&str; 7] = [".parquet", ".avro", ".orc", ".puffin", ".stats", ".json", ".gz"];
 
 /// The hashes of the paths that a table needs.
 struct Needed {
@@ -33,11 +34,9 @@ struct Needed {
 
 /// Whether a table of the catalog needs the file at `path`. `fs` is confined to a bucket.
 pub async fn is_in_use(fs: &Fs, path: &str, cache: &RevisionCache) -> Result<bool> {
-    if !EXTENSIONS.iter().any(|extension| path.ends_with(extension)) {
-        return Ok(false);
-    }
     let Some(file) = visible(fs.symlink_metadata(path).await.map_err(Into::into))? else { return Ok(false) };
-    if file.mtime.secs > now_s() - MIN_AGE_S && !path.ends_with(POINTER) {
+    let is_of_catalog = path.ends_with(POINTER) || split(split(path).0).1 == NAMES_DIR;
+    if file.mtime.secs > now_s() - MIN_AGE_S && !is_of_catalog {
         return Ok(false);
     }
 
@@ -52,6 +51,14 @@ pub async fn is_in_use(fs: &Fs, path: &str, cache: &RevisionCache) -> Result<boo
 
 async fn find(fs: &Fs, path: &str, cache: &RevisionCache) -> super::Result<bool> {
     let bucket = Warehouse::within(fs).await?;
+    if let Some((namespace, escaped)) = entry_of(path) {
+        return Ok(bucket.directory_of(namespace, &unescape(escaped).unwrap_or_default()).await?.is_some());
+    }
+    if let Some(namespace) = path.strip_suffix(&format!("/{NAMES_DIR}/{PROPERTIES}")) {
+        let levels: Vec<String> = components(namespace).filter_map(unescape).collect();
+        return Ok(!Box::pin(bucket.tables(&levels)).await?.is_empty());
+    }
+
     let mut dir = bucket.root.clone();
     let mut parts = components(path).peekable();
     let (pointer, revision) = loop {

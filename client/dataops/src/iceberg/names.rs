@@ -66,7 +66,7 @@ pub(super) fn namespace_path(namespace: &[String]) -> Result<String> {
 }
 
 /// The way from one directory to another.
-pub(crate) fn relative(from: &str, to: &str) -> String {
+pub(super) fn relative(from: &str, to: &str) -> String {
     let shared = components(from).zip(components(to)).take_while(|(a, b)| a == b).count();
     let up = components(from).skip(shared).map(|_| "..");
     up.chain(components(to).skip(shared)).collect::<Vec<_>>().join("/")

@@ -4,7 +4,7 @@ use weft_client::fs::Fs;
 
 use super::Warehouse;
 use super::error::Error;
-use super::names::unescape;
+use super::names::{escape, unescape};
 use super::namespaces::{ENTRY_SUFFIX, NAMES_DIR};
 use super::view::volume_root;
 use crate::error::{Result, visible};
@@ -12,8 +12,9 @@ use crate::path::{canonicalize, split};
 
 /// The directory of the table that a path in the cluster names, unless it is that path.
 pub(crate) async fn directory_by_name(fs: &Fs, path: &str) -> Result<Option<String>> {
-    let (namespace, escaped) = split(path.trim_end_matches('/'));
-    let Some(name) = unescape(escaped) else { return Ok(None) };
+    let (namespace, given) = split(path.trim_end_matches('/'));
+    let name = unescape(given).unwrap_or_else(|| given.into());
+    let Ok(escaped) = escape(&name) else { return Ok(None) };
     let entry = fs.symlink_metadata(format!("{namespace}/{NAMES_DIR}/{escaped}{ENTRY_SUFFIX}")).await;
     if visible(entry.map_err(Into::into))?.is_none() || namespace.is_empty() {
         return Ok(None);
@@ -26,5 +27,5 @@ pub(crate) async fn directory_by_name(fs: &Fs, path: &str) -> Result<Option<Stri
         Err(Error::Other(error)) => return Err(error),
         found => found.ok().flatten(),
     };
-    Ok(dir.map(|dir| format!("{root}{}", dir.path)).filter(|dir| split(dir) != (&namespace, escaped)))
+    Ok(dir.map(|dir| format!("{root}{}", dir.path)).filter(|dir| split(dir) != (&namespace, given)))
 }

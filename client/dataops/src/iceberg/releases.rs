@@ -44,9 +44,8 @@ impl Warehouse {
             version => version?,
         };
         let mut path = parts.fold(join(&dir.path, version), |path, part| join(&path, part));
-        if let (namespace, Some(name)) = (split(&path).0, unescape(split(&path).1))
-            && let Some(named) = self.directory_of(namespace, &name).await?
-        {
+        let (namespace, given) = split(&path);
+        if let Some(named) = self.directory_of(namespace, &unescape(given).unwrap_or_else(|| given.into())).await? {
             path = named.path;
         }
 

@@ -14,6 +14,7 @@ use super::content::{Reader, changed};
 use super::exclude::{Exclusions, IGNORE_FILE, is_internal};
 use super::ledger::CONCURRENCY;
 use super::source::Stat;
+use super::tables;
 use super::tree::MAX_ENTRIES;
 use super::{Content, Entry, MANIFEST, Packaging, Source};
 use crate::error::{Error, Result};
@@ -43,6 +44,8 @@ pub(crate) struct Listing {
     /// Their paths, also for a local source.
     pub(super) origin_paths: Vec<String>,
     pub(super) warnings: Vec<String>,
+    /// The excluded files of Delta logs.
+    pub(super) excluded_logs: Vec<String>,
     /// One for each entry.
     stats: Vec<Stat>,
 }
@@ -76,6 +79,7 @@ impl Listing {
                 origins: Vec::new(),
                 origin_paths: Vec::new(),
                 warnings: Vec::new(),
+                excluded_logs: Vec::new(),
             };
             match &scope {
                 Scope::Everything => walk.add_tree(None).await?,
@@ -83,14 +87,14 @@ impl Listing {
                 Scope::Files(files) => walk.add_files(files).await?,
             }
 
-            let Walk { mut found, origins, origin_paths, mut warnings, .. } = walk;
+            let Walk { mut found, origins, origin_paths, mut warnings, excluded_logs, .. } = walk;
             found.retain(|(entry, _)| entry.path != MANIFEST);
             found.sort_by(|a, b| a.0.path.cmp(&b.0.path));
             found.dedup_by(|a, b| a.0.path == b.0.path);
             warnings.extend(private(&found));
 
             let (entries, stats) = found.into_iter().unzip();
-            Ok(Listing { root, scope, entries, origins, origin_paths, warnings, stats })
+            Ok(Listing { root, scope, entries, origins, origin_paths, warnings, excluded_logs, stats })
         })
     }
 
@@ -156,6 +160,7 @@ struct Walk<'a> {
     origins: Vec<(VolumeId, Ino)>,
     origin_paths: Vec<String>,
     warnings: Vec<String>,
+    excluded_logs: Vec<String>,
 }
 
 impl Walk<'_> {
@@ -197,6 +202,11 @@ impl Walk<'_> {
             for (name, mut stat) in entries {
                 let path = child(&dir, &name.to_string_lossy());
                 if rules.excludes(&path, stat.kind == Kind::Directory) || packaging.is_some() && is_internal(&name) {
+                    self.excluded_logs.extend(tables::is_delta_log(&path).then_some(path));
+                    continue;
+                }
+                // A table is excluded by its name too, which its directory need not have.
+                if tables::path_by_name(&path).is_some_and(|table| rules.excludes(&table, true)) {
                     continue;
                 }
                 text(name, || self.root.shown(&path))?;

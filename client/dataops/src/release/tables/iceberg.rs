@@ -40,6 +40,10 @@ pub(super) async fn prepare(table: &Table<'_>, target: &Target<'_>, is_named: bo
 
     let source = target.source.map(|source| join(source, table.dir));
     let url = released_url(&metadata.location, source.as_deref(), &join(&join(target.path, target.version), table.dir));
+    if url.contains(['?', '#']) {
+        return Err(table.refusal(WHAT, format!("engines cannot read {url}, since it has ? or #")));
+    }
+
     let rewritten = Mutex::default();
     let relocation = Relocation::new(&metadata.location, &url, Naming::Stored);
     Rewriter::new(&table.files, relocation, Sink::Memory(&rewritten)).relocate(&mut metadata).await.map_err(explain)?;

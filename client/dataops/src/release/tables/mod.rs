@@ -12,17 +12,19 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use bytes::Bytes;
 use weft_client::fs::Fs;
 
+use self::namespaces::Names;
 use super::content::sha256;
 use super::listing::{Listing, Scope};
 use super::upload::Blob;
 use super::{Content, Entry, Release, Source};
 use crate::error::{At, Error, Result, visible};
 use crate::iceberg::files::Files;
+use crate::iceberg::names::unescape;
 use crate::iceberg::namespaces::{NAMES_DIR, entry_of};
 use crate::iceberg::paths::directory_by_name;
 use crate::iceberg::pointer::{METADATA_DIR, POINTER, metadata_number};
 use crate::mount;
-use crate::path::{join, split};
+use crate::path::{components, join, split};
 
 pub(crate) use self::delta::LOG as DELTA_LOG;
 pub(crate) use self::spark::LOG as SPARK_LOG;
@@ -101,7 +103,17 @@ pub(super) async fn named_table(fs: &Fs, source: &Source) -> Result<(Source, Opt
 
 /// Delta finds a table's version at a given time by the modification times of its log.
 pub(super) fn keeps_time(path: &str) -> bool {
+    is_delta_log(path)
+}
+
+pub(super) fn is_delta_log(path: &str) -> bool {
     split(split(path).0).1 == DELTA_LOG
+}
+
+/// `NAMESPACE/NAME`, for the path of a table's entry in its namespace.
+pub(super) fn path_by_name(entry: &str) -> Option<String> {
+    let (namespace, escaped) = entry_of(entry)?;
+    Some(join(namespace, unescape(escaped)?).trim_start_matches('/').into())
 }
 
 /// The version that the tables are prepared for.
@@ -144,33 +156,41 @@ pub(super) async fn prepare(fs: &Fs, listing: &Listing, target: &Target<'_>) -> 
 
     let mut all: BTreeMap<_, _> = prepared.entries.drain(..).map(|entry| (entry.path, entry.content)).collect();
     let tree = Table::new(fs, &listing.root, "", &listing.entries);
-    let (unnamed, named) = Box::pin(namespaces::prepare(fs, &tree, target, &mut tables)).await?;
-    unnamed.removed.iter().for_each(|path| drop(all.remove(path)));
-    prepared.warnings = unnamed.warnings;
+    let Names { named, unnamed, stale, warnings } = Box::pin(Names::of(fs, &tree, target, &mut tables)).await?;
+    prepared.warnings = warnings;
+    stale.iter().for_each(|entry| drop(all.remove(entry)));
 
-    for (dir, format) in tables {
-        let mut table = Table::new(fs, &listing.root, &dir, &listing.entries);
-        table.files.shown = target.shown(&tree.files, &dir);
-        let Changes { removed, added, warnings } = match format {
-            Format::Iceberg => Box::pin(iceberg::prepare(&table, target, named.contains(&dir))).await?,
+    for dir in &unnamed {
+        let table = Table::new(fs, &listing.root, dir, &listing.entries);
+        let paths = table.entries.keys().filter(|path| !is_shared(&tables, dir, None, path));
+        paths.for_each(|path| drop(all.remove(&table.path_of(path))));
+        all.remove(dir);
+    }
+
+    for (dir, format) in &tables {
+        let mut table = Table::new(fs, &listing.root, dir, &listing.entries);
+        table.files.shown = target.shown(&tree.files, dir);
+        let Changes { mut removed, added, warnings } = match format {
+            Format::Iceberg => Box::pin(iceberg::prepare(&table, target, named.contains(dir))).await?,
             Format::SparkSink => Box::pin(spark::prepare(&table)).await?,
-            Format::Delta => Box::pin(delta::prepare(&table)).await?,
+            Format::Delta => Box::pin(delta::prepare(&table, &listing.excluded_logs)).await?,
             Format::Lance => continue,
         };
 
         prepared.warnings.extend(warnings);
         prepared.needs_number |= !added.is_empty();
+        removed.retain(|path| !is_shared(&tables, dir, Some(*format), path));
         removed.iter().for_each(|path| drop(all.remove(&table.path_of(path))));
         for (path, bytes) in added {
-            let path = table.path_of(&path);
-            for (end, _) in path.match_indices('/') {
-                all.insert(path[..end].into(), Content::Directory);
-            }
             let file = Content::File { size: bytes.len() as u64, sha256: sha256(&bytes), executable: false };
-            all.insert(path.clone(), file);
-            prepared.blobs.insert(path, Blob::Bytes(bytes));
+            all.insert(table.path_of(&path), file);
+            prepared.blobs.insert(table.path_of(&path), Blob::Bytes(bytes));
         }
     }
+
+    let parents: BTreeSet<&str> = all.keys().flat_map(|path| directories_above(path)).collect();
+    let missing: Vec<String> = parents.into_iter().filter(|dir| !all.contains_key(*dir)).map(String::from).collect();
+    all.extend(missing.into_iter().map(|dir| (dir, Content::Directory)));
 
     prepared.entries = all.into_iter().map(|(path, content)| Entry { path, content }).collect();
     if prepared.entries.is_empty() {
@@ -178,6 +198,27 @@ pub(super) async fn prepare(fs: &Fs, listing: &Listing, target: &Target<'_>) -> 
     }
     super::tree::check(&prepared.entries).map_err(Error::Invalid)?;
     Ok(prepared)
+}
+
+/// Whether a path in the table `dir` may also belong to a namespace, to a table further down, or to one of another
+/// format in the same directory. Pure.
+fn is_shared(tables: &BTreeSet<(String, Format)>, dir: &str, own: Option<Format>, path: &str) -> bool {
+    let formats = |dir: String| {
+        tables
+            .range((dir.clone(), Format::Iceberg)..)
+            .take_while(move |(its, _)| *its == dir)
+            .map(|(_, format)| *format)
+    };
+    let is_table = |below: &str| formats(join(dir, below).trim_start_matches('/').into()).next().is_some();
+    let is_own_log = matches!(components(path).next(), Some(METADATA_DIR | SPARK_LOG | POINTER));
+
+    components(path).any(|part| part == NAMES_DIR)
+        || directories_above(path).chain([path]).any(is_table)
+        || !is_own_log && formats(dir.into()).any(|format| Some(format) != own)
+}
+
+fn directories_above(path: &str) -> impl Iterator<Item = &str> {
+    path.match_indices('/').map(|(end, _)| &path[..end])
 }
 
 /// The first Iceberg table of a version that names another directory, as it does in a clone or a mirror.
@@ -251,7 +292,7 @@ impl<'a> Table<'a> {
     /// The entries that are not kept, without the directories above those that are.
     fn all_but(&self, is_kept: impl Fn(&str) -> bool) -> Vec<String> {
         let kept: Vec<&str> = self.entries.keys().copied().filter(|path| is_kept(path)).collect();
-        let above = kept.iter().flat_map(|path| path.match_indices('/').map(|(end, _)| &path[..end]));
+        let above = kept.iter().flat_map(|path| directories_above(path));
         let kept: BTreeSet<&str> = above.chain(kept.iter().copied()).collect();
         self.entries.keys().filter(|path| !kept.contains(*path)).map(|path| path.to_string()).collect()
     }

@@ -1,75 +1,101 @@
-//! A namespace of the catalog is published with the tables that it has, under their names. Its directory may also hold
-//! tables that were dropped or renamed, and lack those that were renamed into it.
+//! A namespace of the catalog is published with the tables that it has. Its directory may also hold tables that were
+//! dropped or renamed, and lack those that were renamed into it.
 
 use std::collections::BTreeSet;
-use std::ops::Bound::{Included, Unbounded};
 
 use weft_client::fs::Fs;
 
-use super::{Changes, Format, Table, Target};
+use super::{Format, Table, Target, directories_above};
 use crate::error::{Error, Result};
 use crate::iceberg::files::Files;
-use crate::iceberg::names::{follow, relative, unescape};
+use crate::iceberg::names::{follow, unescape};
 use crate::iceberg::namespaces::{Entry, NAMES_DIR, PROPERTIES, entry_of};
 use crate::path::join;
 
-/// Takes the tables without a name out of `tables`. Returns the directories of those with one. `tree` is all the source.
-pub(super) async fn prepare(
-    fs: &Fs,
-    tree: &Table<'_>,
-    target: &Target<'_>,
-    tables: &mut BTreeSet<(String, Format)>,
-) -> Result<(Changes, BTreeSet<String>)> {
-    let mut changes = Changes::default();
-    let mut named = BTreeSet::new();
-    for (path, (namespace, escaped)) in tree.entries.keys().filter_map(|path| Some((*path, entry_of(path)?))) {
-        let Some(name) = unescape(escaped).filter(|_| is_namespace(tree, namespace)) else { continue };
-        let decode = |bytes: bytes::Bytes| serde_json::from_slice(&bytes).map_err(|error| error.to_string());
-        let Entry { directory } = tree.files.decode(path, decode).await?;
+/// What the namespaces of a source say about its Iceberg tables.
+#[derive(Default)]
+pub(super) struct Names {
+    /// The directories of those that have a name in the source.
+    pub(super) named: BTreeSet<String>,
+    /// Those of the others in a namespace.
+    pub(super) unnamed: Vec<String>,
+    /// The entries that lead to no table of the source.
+    pub(super) stale: Vec<String>,
+    pub(super) warnings: Vec<String>,
+}
 
-        let inside = follow(namespace, &directory).map(|dir| dir[1..].to_string());
-        let way = inside.clone().unwrap_or_else(|| join(namespace, &directory).trim_start_matches('/').into());
-        let link = Files::new(fs, tree.files.root.below(&way)).pointer().await?.and_then(|pointer| pointer.name);
-        let link = link.filter(|link| link.table == name);
+impl Names {
+    /// Takes the unnamed ones out of `tables`. `tree` is all the source.
+    pub(super) async fn of(
+        fs: &Fs,
+        tree: &Table<'_>,
+        target: &Target<'_>,
+        tables: &mut BTreeSet<(String, Format)>,
+    ) -> Result<Names> {
+        let shown = |path: &str| target.shown(&tree.files, path);
+        let mut names = Names::default();
+        let mut elsewhere = Vec::new();
 
-        match inside {
-            Some(dir)
-                if link.as_ref().is_some_and(|link| link.namespace == relative(&dir, namespace))
-                    && tables.contains(&(dir.clone(), Format::Iceberg)) =>
-            {
-                named.insert(dir);
-            }
-            None if link.is_some() => {
+        for (entry, (namespace, escaped)) in tree.entries.keys().filter_map(|path| Some((*path, entry_of(path)?))) {
+            let Some(name) = unescape(escaped).filter(|_| is_namespace(tree, namespace)) else { continue };
+            let path = below(namespace, escaped);
+            let Some(way) = way_to_table(fs, tree, entry, namespace, &name).await? else {
+                names.stale.push(entry.into());
+                continue;
+            };
+
+            let Some(dir) = follow(namespace, &way).map(|dir| dir[1..].to_string()) else {
                 return Err(Error::Invalid(format!(
-                    "the table {name} of {} was renamed from another namespace, and its files are in {directory}: \
-                     publish a directory above both, or publish it alone and leave out {path} with --exclude",
-                    target.shown(&tree.files, namespace)
+                    "the table {} was renamed from another namespace, and its files are in {way}: publish a directory \
+                     above both, or leave it out with --exclude",
+                    shown(&path)
                 )));
+            };
+            if !tables.contains(&(dir.clone(), Format::Iceberg)) {
+                names.warnings.push(format!("the table {} is left out with its directory, {dir}", shown(&path)));
+                names.stale.push(entry.into());
+                continue;
             }
-            _ => changes.removed.push(path.into()),
+            elsewhere.extend((dir != path).then_some(path));
+            names.named.insert(dir);
         }
-    }
 
-    let is_unnamed = |(dir, format): &(String, Format)| {
-        let is_in_namespace =
-            is_namespace(tree, "") || dir.match_indices('/').any(|(end, _)| is_namespace(tree, &dir[..end]));
-        *format == Format::Iceberg && is_in_namespace && !named.contains(dir) && !dir.is_empty()
-    };
-    for (dir, _) in tables.extract_if(.., is_unnamed) {
-        let below = tree.entries.range::<str, _>((Included(dir.as_str()), Unbounded)).map(|(path, _)| *path);
-        let below = below.map_while(|path| Some((path, path.strip_prefix(&dir)?)));
-        changes
-            .removed
-            .extend(below.filter(|(_, rest)| rest.is_empty() || rest.starts_with('/')).map(|(path, _)| path.into()));
+        if let Some(path) = elsewhere.iter().find(|path| names.named.contains(*path)) {
+            return Err(Error::Invalid(format!(
+                "{} is the name of one table, and the directory of another that was renamed: a reader without the \
+                 catalog would get the wrong one. Drop the renamed table, or exclude it by its new name",
+                shown(path)
+            )));
+        }
 
-        let shown = target.shown(&tree.files, &dir);
-        changes
-            .warnings
-            .push(format!("{shown} is left out: its table was dropped or renamed, or is of another catalog"));
+        let is_unnamed = |(dir, format): &(String, Format)| {
+            let is_in_namespace = directories_above(dir).chain([""]).any(|above| is_namespace(tree, above));
+            *format == Format::Iceberg && !dir.is_empty() && is_in_namespace && !names.named.contains(dir)
+        };
+        names.unnamed = tables.extract_if(.., is_unnamed).map(|(dir, _)| dir).collect();
+
+        let why = "its table was dropped, renamed or excluded, or is of another catalog";
+        names.warnings.extend(names.unnamed.iter().map(|dir| format!("{} is left out: {why}", shown(dir))));
+        Ok(names)
     }
-    Ok((changes, named))
+}
+
+/// The way from a namespace to the directory of one of its entries, if the table there has that name.
+async fn way_to_table(fs: &Fs, tree: &Table<'_>, entry: &str, namespace: &str, name: &str) -> Result<Option<String>> {
+    let decode = |bytes: bytes::Bytes| serde_json::from_slice(&bytes).map_err(|error| error.to_string());
+    let Entry { directory } = tree.files.decode(entry, decode).await?;
+    let files = Files::new(fs, tree.files.root.below(&below(namespace, &directory)));
+    let Some(link) = files.pointer().await?.and_then(|pointer| pointer.name) else { return Ok(None) };
+
+    let start = tree.files.root.shown(namespace);
+    let back = follow(&start, &join(&directory, link.namespace));
+    Ok((link.table == name && (back.is_none() || back == follow(&start, ""))).then_some(directory))
 }
 
 fn is_namespace(tree: &Table<'_>, dir: &str) -> bool {
-    tree.has_file(format!("{dir}/{NAMES_DIR}/{PROPERTIES}").trim_start_matches('/'))
+    tree.has_file(&below(dir, &join(NAMES_DIR, PROPERTIES)))
+}
+
+fn below(dir: &str, path: &str) -> String {
+    join(dir, path).trim_start_matches('/').into()
 }
