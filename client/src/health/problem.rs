@@ -132,12 +132,6 @@ pub enum Problem {
     WritesUnavailable { replication: u8 },
     /// The cluster has had a backup, but none for two days.
     BackupOverdue { days: u64 },
-    /// The cluster's latest backup in a repository lacks data, or is damaged.
-    BackupIncomplete { repository: String },
-    /// The last verification of a repository has found damaged backups.
-    BackupsDamaged { repository: String, backups: u32 },
-    /// Some data of a repository has not been read for long.
-    BackupUnverified { repository: String, days: u64 },
     /// The cluster is a standby, and its last attempt to catch up failed.
     StandbyStalled { site: String, why: String },
     /// A restore into the cluster is running, or was interrupted.
@@ -164,6 +158,12 @@ pub enum Problem {
     DiskDegraded { node: NodeId, addr: String, cause: String, is_evicted: bool },
     /// A secret of this service user went to a person who is revoked, or has left its group.
     SecretWithLeaver { user: String },
+    /// The cluster's latest backup in a repository lacks data, or is damaged.
+    BackupIncomplete { repository: String },
+    /// The last verification of a repository has found damaged backups.
+    BackupsDamaged { repository: String, backups: u32 },
+    /// Some data of a repository has not been read for long.
+    BackupUnverified { repository: String, days: u64 },
 }
 
 impl Problem {
