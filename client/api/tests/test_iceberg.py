@@ -5,7 +5,7 @@ import json
 import pytest
 import requests
 from conftest import Gateway, new_key, unique, wait_until
-from lake import Lake, create, numbers, rows
+from lake import Lake, create, failure, numbers, rows
 from pyiceberg import exceptions
 from pyiceberg.types import StringType
 
@@ -222,6 +222,20 @@ def test_a_name_keeps_its_policy_when_its_table_is_replaced(lake, directory, gov
     with pytest.raises(exceptions.ForbiddenError, match=f"policy {name}"):
         create(catalog, name="sales.pii", location=f"s3://{name}/sales/other")
     assert numbers(create(catalog, 3, name="sales.pii", location=location)) == [3]
+
+
+def test_access_is_not_set_on_another_directory_than_the_table_of_that_name(lake, tmp_path):
+    colleague, _ = user(lake, tmp_path, 2005)
+    name, catalog = lake.warehouse()
+    create(catalog, 1)
+    catalog.drop_table("sales.orders")
+    directory = create(catalog, 2).location().removeprefix("s3:/")
+    lake.weft("policy", "create", name, "--read", "u:admin", "--write", "u:admin")
+
+    for command in (("share", "--with", f"u:{colleague}"), ("policy", "attach", name)):
+        assert directory in failure(*command, f"/{name}/sales/orders")
+        lake.weft(*command, f"/{name}/sales/orders/.")
+        lake.weft(*command, f"{directory}/.")
 
 
 def test_a_read_after_a_promotion_keeps_the_owner(lake, tmp_path):

@@ -165,6 +165,7 @@ pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
 
 /// As [`attach`], with a decision on the orphans that a strict policy finds.
 pub async fn attach_with(fs: &Fs, name: &str, path: &str, orphans: Orphans) -> Result<Vec<String>> {
+    crate::iceberg::paths::check_is_directory(fs, path).await?;
     let path = path::normalize(path)?;
     let dir = fs.locate(&path).await?;
     let is_strict = super::strict::is_strict(fs, name).await?;

@@ -14,6 +14,7 @@ use crate::release::private::{Audience, audience};
 
 /// Gives exactly this access to a tree, and to what is created in it later. Needs feature level 12.
 pub async fn share(fs: &Fs, path: &str, with: &[Grantee], access: Access) -> Result<Report> {
+    crate::iceberg::paths::check_is_directory(fs, path).await?;
     let top = Box::pin(Node::open(fs, path)).await?;
     let resolver = Box::pin(Resolver::new(fs, top.inode.volume.info().tenant)).await?;
     let mut subjects = Vec::new();

@@ -15,6 +15,7 @@ use crate::error::{Error, Result};
 /// Ends shares of a tree. The warnings say what still grants access. [`Grantee::Others`] are removed only at the top,
 /// which closes the way to the rest.
 pub async fn unshare(fs: &Fs, path: &str, with: &[Grantee]) -> Result<Report> {
+    crate::iceberg::paths::check_is_directory(fs, path).await?;
     let top = Box::pin(Node::open(fs, path)).await?;
     let resolver = Box::pin(Resolver::new(fs, top.inode.volume.info().tenant)).await?;
     let mut subjects = Vec::new();
