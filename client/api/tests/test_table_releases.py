@@ -109,8 +109,9 @@ def test_a_path_means_the_table_with_that_name(lake, tmp_path):
     catalog.rename_table("sales.orders", "sales.old")
     catalog.rename_table("sales.rebuilt", "sales.orders")
     wait_until((MOUNT / name / "sales/.iceberg").exists)
+    shutil.copytree(MOUNT / name / "sales", tmp_path / "sales")
 
-    for source in (f"weft:/{name}/sales/orders", MOUNT / name / "sales/orders"):
+    for source in (f"weft:/{name}/sales/orders", MOUNT / name / "sales/orders", tmp_path / "sales/orders"):
         assert "sales/rebuilt" in publish(source, f"/{name}/one")["warnings"][0]
         assert numbers(catalog.load_table(("@latest", "one"))) == [2]
 
@@ -152,10 +153,24 @@ def test_a_namespace_is_never_published_with_one_table_in_the_place_of_another(l
 
     assert "the wrong one" in failure("dataset", "publish", f"weft:/{name}/sales", f"/{name}/all")
     assert published("old one") == {"all/orders": [2], "all/eu/kept": [4]}
-    assert published("orders") == {"all/eu/kept": [4]}
+    assert published("orders") == published("orders/**") == {"all/eu/kept": [4]}
     publish(f"weft:/{name}/sales/old one", f"/{name}/old")
     assert numbers(catalog.load_table(("@latest", "old"))) == [1]
     assert "? or #" in failure("dataset", "publish", f"weft:/{name}/sales/orders", f"/{name}/a#b")
+
+
+def test_a_renamed_table_is_left_out_without_its_name(lake, volume):
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    create(catalog, 1)
+    create(catalog, 2, name="staging.t")
+    catalog.rename_table("staging.t", "sales.pii")
+    catalog.drop_namespace("staging")
+
+    for excluded in ("sales/pii", ".iceberg"):
+        assert (
+            "staging/t is left out" in publish(f"weft:/{name}", f"/{volume}/all", "--exclude", excluded)["warnings"][0]
+        )
 
 
 def test_a_table_of_two_formats_keeps_the_files_of_both(lake):

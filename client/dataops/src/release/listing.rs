@@ -206,7 +206,10 @@ impl Walk<'_> {
                     continue;
                 }
                 // A table is excluded by its name too, which its directory need not have.
-                if tables::path_by_name(&path).is_some_and(|table| rules.excludes(&table, true)) {
+                let mut is_excluded = |table: String| {
+                    ["", "/data", "/metadata"].iter().any(|end| rules.excludes(&format!("{table}{end}"), true))
+                };
+                if tables::path_by_name(&path).is_some_and(&mut is_excluded) {
                     continue;
                 }
                 text(name, || self.root.shown(&path))?;

@@ -21,7 +21,7 @@ use crate::error::{At, Error, Result, visible};
 use crate::iceberg::files::Files;
 use crate::iceberg::names::unescape;
 use crate::iceberg::namespaces::{NAMES_DIR, entry_of};
-use crate::iceberg::paths::directory_by_name;
+use crate::iceberg::paths::{directory_by_name, local_directory_by_name};
 use crate::iceberg::pointer::{METADATA_DIR, POINTER, metadata_number};
 use crate::mount;
 use crate::path::{components, join, split};
@@ -66,7 +66,9 @@ pub(super) async fn by_name(fs: &Fs, source: &Source) -> Result<Option<Source>> 
             if !namespace.join(NAMES_DIR).exists() {
                 return Ok(None);
             }
-            let Some(namespace) = visible(mount::cluster_path(fs, namespace).await)?.flatten() else { return Ok(None) };
+            let Some(namespace) = visible(mount::cluster_path(fs, namespace).await)?.flatten() else {
+                return Ok(local_directory_by_name(namespace, &name.to_string_lossy()).map(Source::Local));
+            };
             join(&namespace, name.display())
         }
     };
@@ -194,7 +196,8 @@ pub(super) async fn prepare(fs: &Fs, listing: &Listing, target: &Target<'_>) -> 
 
     prepared.entries = all.into_iter().map(|(path, content)| Entry { path, content }).collect();
     if prepared.entries.is_empty() {
-        return Err(Error::Invalid(format!("{} has no committed files yet", listing.root.shown(""))));
+        prepared.warnings.insert(0, format!("{} has no committed files to publish", target.shown(&tree.files, "")));
+        return Err(Error::Invalid(prepared.warnings.join("; ")));
     }
     super::tree::check(&prepared.entries).map_err(Error::Invalid)?;
     Ok(prepared)

@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::iceberg::files::Files;
 use crate::iceberg::names::{follow, unescape};
 use crate::iceberg::namespaces::{Entry, NAMES_DIR, PROPERTIES, entry_of};
-use crate::path::join;
+use crate::path::{join, split};
 
 /// What the namespaces of a source say about its Iceberg tables.
 #[derive(Default)]
@@ -39,10 +39,13 @@ impl Names {
         for (entry, (namespace, escaped)) in tree.entries.keys().filter_map(|path| Some((*path, entry_of(path)?))) {
             let Some(name) = unescape(escaped).filter(|_| is_namespace(tree, namespace)) else { continue };
             let path = below(namespace, escaped);
-            let Some(way) = way_to_table(fs, tree, entry, namespace, &name).await? else {
+            let (way, has_name) = way_to_table(fs, tree, entry, namespace, &name).await?;
+            if !has_name {
+                let warning = format!("{} is left out: there is no table with that name in {way}", shown(&path));
+                names.warnings.extend(follow(namespace, &way).is_none().then_some(warning));
                 names.stale.push(entry.into());
                 continue;
-            };
+            }
 
             let Some(dir) = follow(namespace, &way).map(|dir| dir[1..].to_string()) else {
                 return Err(Error::Invalid(format!(
@@ -68,11 +71,12 @@ impl Names {
             )));
         }
 
-        let is_unnamed = |(dir, format): &(String, Format)| {
-            let is_in_namespace = directories_above(dir).chain([""]).any(|above| is_namespace(tree, above));
-            *format == Format::Iceberg && !dir.is_empty() && is_in_namespace && !names.named.contains(dir)
-        };
-        names.unnamed = tables.extract_if(.., is_unnamed).map(|(dir, _)| dir).collect();
+        for (dir, format) in tables.iter() {
+            if *format == Format::Iceberg && !names.named.contains(dir) && lacks_its_name(fs, tree, dir).await? {
+                names.unnamed.push(dir.clone());
+            }
+        }
+        names.unnamed.iter().for_each(|dir| _ = tables.remove(&(dir.clone(), Format::Iceberg)));
 
         let why = "its table was dropped, renamed or excluded, or is of another catalog";
         names.warnings.extend(names.unnamed.iter().map(|dir| format!("{} is left out: {why}", shown(dir))));
@@ -80,16 +84,32 @@ impl Names {
     }
 }
 
-/// The way from a namespace to the directory of one of its entries, if the table there has that name.
-async fn way_to_table(fs: &Fs, tree: &Table<'_>, entry: &str, namespace: &str, name: &str) -> Result<Option<String>> {
+/// The way from a namespace to the directory of one of its entries, and whether a table there has that name.
+async fn way_to_table(fs: &Fs, tree: &Table<'_>, entry: &str, namespace: &str, name: &str) -> Result<(String, bool)> {
     let decode = |bytes: bytes::Bytes| serde_json::from_slice(&bytes).map_err(|error| error.to_string());
     let Entry { directory } = tree.files.decode(entry, decode).await?;
     let files = Files::new(fs, tree.files.root.below(&below(namespace, &directory)));
-    let Some(link) = files.pointer().await?.and_then(|pointer| pointer.name) else { return Ok(None) };
+    let Some(link) = files.pointer().await?.and_then(|pointer| pointer.name) else { return Ok((directory, false)) };
 
     let start = tree.files.root.shown(namespace);
     let back = follow(&start, &join(&directory, link.namespace));
-    Ok((link.table == name && (back.is_none() || back == follow(&start, ""))).then_some(directory))
+    Ok((directory, link.table == name && (back.is_none() || back == follow(&start, ""))))
+}
+
+/// For a table that no entry of the source leads to: whether one should. If the entries of its namespace are excluded, a
+/// directory with the table's own name does instead.
+async fn lacks_its_name(fs: &Fs, tree: &Table<'_>, dir: &str) -> Result<bool> {
+    if dir.is_empty() {
+        return Ok(false);
+    }
+    if directories_above(dir).chain([""]).any(|above| is_namespace(tree, above)) {
+        return Ok(true);
+    }
+
+    let pointer = Files::new(fs, tree.files.root.below(dir)).pointer().await?;
+    let Some(name) = pointer.and_then(|pointer| pointer.name) else { return Ok(false) };
+    let has_own_directory = name.namespace == ".." && unescape(split(dir).1) == Some(name.table);
+    Ok(follow(dir, &name.namespace).is_some() && !has_own_directory)
 }
 
 fn is_namespace(tree: &Table<'_>, dir: &str) -> bool {
