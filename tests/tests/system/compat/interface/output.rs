@@ -216,6 +216,7 @@ fn releases(survey: &mut Survey, shell: &Shell) {
         run("alias", "PATH champion 2");
         run("rollback", "PATH champion");
         run("history", "PATH");
+        run("path", "PATH@1 --s3");
         run("annotate", "PATH@2 --metric live=0.5 --tag good -m Seen");
         run("prune", "PATH --keep 0 --dry-run");
 
