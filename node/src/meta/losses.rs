@@ -3,8 +3,8 @@
 //!
 //! A group's leader walks each space's references slowly, and compares them with the listings: after its election, at
 //! the scrub's interval, when a server's start may have lost chunks, and when a placement group goes on without its
-//! serving members. A walk stays at a page with a lost chunk until that is stored again or freed. A standby has a check
-//! of its own, which also repairs.
+//! serving members. A walk stays at a page with a lost chunk until that is stored again or freed. The loss is recorded in
+//! the group, so that it outlasts the leader. A standby has a check of its own, which also repairs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,10 +12,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use weft_core::entry::Command;
 use weft_core::ids::{ChunkId, SpaceId};
+use weft_core::level::FeatureLevel;
 use weft_core::machine;
+use weft_core::namespace::step::Step;
+use weft_core::refusal::Refusal;
 use weft_core::site::{ClusterMap, MemberState, Pg};
 use weft_core::storage::locator;
+use weft_core::storage::losses::{self, Loss};
 
 use super::copier::Copier;
 use super::{Group, Groups};
@@ -50,11 +55,6 @@ impl Losses {
         self.shared.lock().clear();
     }
 
-    /// The spaces that are known to have lost chunks.
-    pub(crate) fn spaces(&self) -> Vec<SpaceId> {
-        self.walks.lock().iter().filter(|(_, walk)| walk.has_loss).map(|(space, _)| *space).collect()
-    }
-
     pub(crate) fn suspect(&self, space: SpaceId) {
         self.suspected.lock().insert(space);
     }
@@ -77,6 +77,31 @@ impl Losses {
 
     pub(crate) fn set_shared(&self, spaces: BTreeSet<SpaceId>) {
         *self.shared.lock() = spaces;
+    }
+}
+
+impl Group {
+    /// The spaces that are known to have lost all replicas of a chunk.
+    pub(crate) fn spaces_with_lost_chunks(&self) -> BTreeSet<SpaceId> {
+        let recorded = self.recorded_losses().into_iter().filter(|loss| loss.tier.is_none());
+        let mut spaces: BTreeSet<SpaceId> = recorded.map(|loss| loss.space).collect();
+        spaces.extend(self.losses().walks.lock().iter().filter(|(_, walk)| walk.has_loss).map(|(space, _)| *space));
+        spaces
+    }
+
+    pub(crate) fn recorded_losses(&self) -> Vec<Loss> {
+        self.read_local(losses::all).unwrap_or_default()
+    }
+
+    /// Brings the record up to date. Below feature level 12 there is none, and a new leader must find the loss again.
+    pub(crate) async fn record_loss(&self, loss: Loss) -> Result<(), Refusal> {
+        let is_same_kind = |other: &Loss| other.space == loss.space && other.tier.is_some() == loss.tier.is_some();
+        let recorded = self.read_local(losses::all)?.into_iter().find(is_same_kind);
+        if recorded.map(|it| it.chunks).unwrap_or_default() != loss.chunks && self.level()? >= FeatureLevel::REFERENCES
+        {
+            self.propose(None, Command::Step(Step::NoteLoss(Box::new(loss)))).await?;
+        }
+        Ok(())
     }
 }
 
@@ -123,7 +148,9 @@ impl Finder {
     /// The spaces whose next page is to be checked now, with their cursors.
     fn due(&self, group: &Group, map: &ClusterMap, restarts: bool) -> Vec<(SpaceId, Option<ChunkId>)> {
         let volumes = map.volumes.iter().filter(|volume| volume.group == group.id() && !volume.deleting);
-        let spaces: BTreeSet<SpaceId> = volumes.map(|volume| volume.space).collect();
+        // The walk of a space that is gone ends its loss.
+        let lost = group.spaces_with_lost_chunks();
+        let spaces: BTreeSet<SpaceId> = volumes.map(|volume| volume.space).chain(lost.iter().copied()).collect();
         let now = Instant::now();
         let first = now + self.interval.unwrap_or(FIRST_PAUSE).min(FIRST_PAUSE);
 
@@ -132,7 +159,9 @@ impl Finder {
 
         let mut due = Vec::new();
         for space in spaces {
-            let walk = walks.entry(space).or_insert_with(|| Walk { due: Some(first), ..Walk::default() });
+            let has_loss = lost.contains(&space);
+            let new = || Walk { due: Some(if has_loss { now } else { first }), has_loss, ..Walk::default() };
+            let walk = walks.entry(space).or_insert_with(new);
             if group.losses().suspected.lock().remove(&space) || restarts {
                 walk.after = None;
                 walk.due = Some(now);
@@ -145,17 +174,23 @@ impl Finder {
     }
 
     async fn advance(&self, group: &Group, space: SpaceId, after: Option<ChunkId>) {
-        let checked = self.check(group, space, after).await;
+        let advanced = async {
+            let page = self.check(group, space, after).await?;
+            let Some(mut walk) = group.losses().walks.lock().get(&space).cloned() else { return Ok(()) };
 
-        let mut walks = group.losses().walks.lock();
-        let Some(walk) = walks.get_mut(&space) else { return };
-        match checked {
-            Ok(page) => walk.note(page, Instant::now(), self.interval),
-            // The status shows a node that does not answer.
-            Err(why) => {
-                tracing::debug!(%space, why, "cannot look for lost chunks; will retry");
-                walk.due = Some(Instant::now() + RETRY_PAUSE);
+            // The record comes first, so that the status shows nothing that a new leader would forget.
+            walk.note(page, Instant::now(), self.interval);
+            if let Some(lost) = walk.verdict() {
+                group.record_loss(Loss::new(space, None, lost)).await.map_err(|refusal| refusal.to_string())?;
             }
+            group.losses().walks.lock().entry(space).and_modify(|stored| *stored = walk);
+            Ok::<_, String>(())
+        };
+
+        // The status shows a node that does not answer.
+        if let Err(why) = advanced.await {
+            tracing::debug!(%space, why, "cannot look for lost chunks; will retry");
+            group.losses().walks.lock().entry(space).and_modify(|walk| walk.due = Some(Instant::now() + RETRY_PAUSE));
         }
     }
 
@@ -179,7 +214,7 @@ impl Finder {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Walk {
     after: Option<ChunkId>,
     /// When the next page is checked.
@@ -208,6 +243,14 @@ impl Walk {
             *self = Walk { due: interval.and_then(|interval| now.checked_add(interval)), ..Walk::default() };
         }
         self.suspects = page.missing;
+    }
+
+    /// The chunks to record as lost. `None` while an earlier loss is neither confirmed nor ruled out.
+    fn verdict(&self) -> Option<BTreeSet<ChunkId>> {
+        match self.has_loss {
+            true => Some(self.suspects.clone()).filter(|lost| !lost.is_empty()),
+            false => Some(BTreeSet::new()),
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use weft_core::access::principal::Principal;
 use weft_core::governance::{doubts, service_users};
-use weft_core::ids::{GroupId, VolumeId};
+use weft_core::ids::{GroupId, SpaceId, VolumeId};
 use weft_core::image::backups::{self, RepositoryReport};
 use weft_core::image::import::{self, Import, Supplier};
 use weft_core::machine;
@@ -61,7 +61,9 @@ pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &C
             findings.uncovered_policies = group.read_local(doubts::reported_policies).unwrap_or_default();
             findings.exposed_service_users = group.read_local(service_users::with_former_holders).unwrap_or_default();
         }
-        findings.spaces_with_lost_chunks.extend(group.losses().spaces().iter().map(|space| space.0));
+        let is_live = |space: &SpaceId| map.volumes.iter().any(|volume| volume.space == *space && !volume.deleting);
+        let lost = group.spaces_with_lost_chunks().into_iter().filter(is_live);
+        findings.spaces_with_lost_chunks.extend(lost.map(|space| space.0));
         findings.relocations.extend(group.relocations().report(map, group.id()));
     }
 

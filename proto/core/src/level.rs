@@ -196,7 +196,7 @@ impl Step {
             Step::Fence { .. } | Step::SwapSettings { .. } => FeatureLevel::REFERENCES,
             Step::NoteRestrictions { .. } => FeatureLevel::REFERENCES,
             Step::RewindClock => FeatureLevel::HANDOVER,
-            Step::Comment { .. } => FeatureLevel::REFERENCES,
+            Step::Comment { .. } | Step::NoteLoss(_) => FeatureLevel::REFERENCES,
             Step::IndexNames | Step::HoldSnapshot { .. } | Step::EndHold { .. } => FeatureLevel::REFERENCES,
             Step::Restrict { .. } | Step::EraseFiles { .. } | Step::KeepTombstone(_) => FeatureLevel::REFERENCES,
             Step::Image(step) => step.level(),

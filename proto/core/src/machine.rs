@@ -26,7 +26,7 @@ use crate::namespace::{clone, compact, fence, lease, names, ops, relocate, snaps
 use crate::record::{ChunkRef, Head, Session};
 use crate::refusal::Refusal;
 use crate::site;
-use crate::storage::{cold, locator};
+use crate::storage::{cold, locator, losses};
 use crate::time::Timestamp;
 use crate::view::{Changes, Overlay, View, ViewError};
 
@@ -170,6 +170,7 @@ fn apply_own<'a>(
         Command::Step(Step::SkipInodes { volumes, random }) => volume::skip_inodes(&mut out, volumes, *random),
         Command::Step(Step::Relocate { volume, moves }) => relocate::apply(&mut out, *volume, moves),
         Command::Step(Step::Locate { space, step }) => locator::apply(&mut out, now, *space, step),
+        Command::Step(Step::NoteLoss(loss)) => Ok(losses::note(&mut out, loss)),
         Command::Step(Step::Image(step)) => intake::apply(&mut out, group, now, step),
         Command::Step(Step::RewindClock) => rewind_clock(&mut out, group, now),
         Command::Step(Step::IndexNames) => names::backfill(&mut out),

@@ -77,7 +77,7 @@ fn cold_data_moves_to_a_tier_stays_usable_and_comes_back() {
 
 #[test]
 fn a_damaged_object_is_found_and_a_backup_has_the_data() {
-    let cluster = Cluster::start_on(&[None], QUICK_GC);
+    let mut cluster = Cluster::start_on(&[None], QUICK_GC);
     let shell = cluster.shell();
     shell.run(
         "seq 100000 > file; weft volume create v; weft put file /v/
@@ -99,6 +99,11 @@ fn a_damaged_object_is_found_and_a_backup_has_the_data() {
     let there = new.shell().with("OLD", &shell.directory);
     there.run("weft backup restore $OLD/repo --key-file $OLD/key; weft cat /v/file | cmp - $OLD/file");
     assert_eq!(there.json("weft tier list --json")[0]["volumes"][0], "v");
+
+    cluster.nodes[0].stop();
+    cluster.nodes[0].start();
+    shell.run("weft mkdir /v/after");
+    assert!(has_problem(&cluster, "tier_objects_lost"), "a new leader knows of the loss");
 
     shell.run("cp whole $(cat name); weft fsck --deep");
     cluster.wait_healthy();

@@ -65,4 +65,9 @@ fn chunks_that_a_start_has_lost_are_reported_before_the_regular_walk() {
     node.start();
     wait_for("the loss of the chunks", || has_problem(&cluster, "chunks_lost"));
     assert!(Instant::now() < regular_walk);
+
+    cluster.nodes[0].stop();
+    cluster.nodes[0].start();
+    cluster.shell().run("weft mkdir /after");
+    assert!(has_problem(&cluster, "chunks_lost"), "a new leader knows of the loss");
 }

@@ -137,6 +137,7 @@ code_enum!(Step {
     190 => Image(step),
     200 => Mirror { volume, step },
     210 => Locate { space, step },
+    211 => NoteLoss(loss),
     220 => RewindClock,
     235 => IndexNames,
     121 => HoldSnapshot { volume, hold },

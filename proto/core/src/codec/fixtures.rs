@@ -104,6 +104,7 @@ use crate::site::{
 };
 use crate::span::Span;
 use crate::storage::locator::{Located, Location, Locator, LocatorStep};
+use crate::storage::losses::Loss;
 use crate::storage::unneeded::Unneeded;
 use crate::storage::*;
 use crate::time::Timestamp;
@@ -168,7 +169,7 @@ fn formats() -> Vec<Format> {
         Bindings Bound Caller CatalogEntry Change Check Checked ChunkId ChunkKey ChunkRef ClusterMap Command Commit
         CommonSnapshot Counters Cred Deleted Delta DeltaBatch DeltaCursor Description DestinationState Digest Directory
         Dirent Done Entry Erasure Event Expect Expr Extension Extent ExtentBody Fault FileMetadata FlattenProgress
-        Comment FailedAttempt WriteRights Fetched RepositoryReport
+        Comment FailedAttempt WriteRights Fetched RepositoryReport Loss
         GovernAnswer GovernAsk Grant Group Guard Head HeldLeases Hello Holder ImageAsk ImagePage ImagePart ImageReply
         ImageStep Import Inode Inspection Intake Invitation KeptPath KeyCommand KeyTerms Kind Labels Layout LazyMirror
         MarkedView Patch Withdrawal LossMarks MirrorPromotion SmallDirectory Who
@@ -235,7 +236,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_audit_archive() site_archived_event(true, 7, 8)
         site_ring_dates(true) site_next_access(7) site_user_start(user) site_swap(volume, 7) future_times()
         received(space, chunk) site_import() site_last_backup() site_repositories() site_retention() site_deleted(volume)
-        site_deferred_event(7) site_standby(SiteId(7)) carried(volume) locator(space, chunk) site_tier(TierId(7))
+        loss(space, true) site_deferred_event(7) site_standby(SiteId(7)) carried(volume) locator(space, chunk) site_tier(TierId(7))
         site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))
         site_directory_name() site_invitation(7) site_taken_policy("name") site_kept(SiteId(7), "name")
         site_uncovered("name") site_deferred_searches("name") site_doubts("name") site_unindexed_results()

@@ -3,6 +3,7 @@
 use super::wire::{code_enum, code_new, code_struct};
 use crate::mirror::lazy::{KeptPath, Report, Reported};
 use crate::storage::locator::{Located, Location, Locator, LocatorStep};
+use crate::storage::losses::Loss;
 use crate::storage::unneeded::Unneeded;
 use crate::storage::{
     Checked, Directory, FailedAttempt, Fault, Invitation, LazyMirror, LazyStatus, StorageAsk, StorageCommand,
@@ -11,6 +12,7 @@ use crate::storage::{
 
 code_new!(TierId);
 code_struct!(Tier { id, name, url, key_file, sealed, may_ask_metadata, cache_bytes, is_deleted });
+code_struct!(Loss { space, tier, chunks });
 code_struct!(TierRule { space, tier, after_s, serial });
 code_struct!(LazyMirror { volume, site, source, subscribed, terms, cache_bytes, kept, serial, has_arrived });
 code_struct!(Subscription { site, terms, cache_bytes, takes_policies, serial });

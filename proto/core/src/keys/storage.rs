@@ -2,13 +2,23 @@
 
 use bytes::Bytes;
 
-use super::{Key, KeyRange, SITE, prefixed};
+use super::{GROUP, Key, KeyRange, SITE, prefixed};
 use crate::ids::{ChunkId, SiteId, SpaceId, VolumeId};
 use crate::storage::TierId;
 
 pub(super) const LOCATORS: u8 = 0x29;
 pub(super) const LAZY: u8 = 0x2a;
 pub(super) const UNNEEDED: u8 = 0x2b;
+
+/// What a space is known to have lost, of its objects or of its replicas.
+pub(crate) fn loss(space: SpaceId, is_in_tier: bool) -> Bytes {
+    Key::of(GROUP).u8(6).u64(space.0).u8(is_in_tier.into()).done()
+}
+
+/// Each [`loss`] of a group.
+pub(crate) fn losses() -> KeyRange {
+    prefixed(&[GROUP, 6])
+}
 
 /// Where a chunk is, other than on its placement group.
 pub(crate) fn locator(space: SpaceId, chunk: ChunkId) -> Bytes {

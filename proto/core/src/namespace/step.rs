@@ -178,6 +178,8 @@ pub enum Step {
     },
     /// Keeps what an erasure needs of a version that is about to leave its ledger.
     KeepTombstone(Box<crate::access::guard::Tombstone>),
+    /// Records lost chunks, or the end of a loss.
+    NoteLoss(Box<crate::storage::losses::Loss>),
 }
 
 /// Background work queued in a group's records.

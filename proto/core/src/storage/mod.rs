@@ -10,6 +10,7 @@ pub mod junctions;
 mod lazy;
 pub mod listings;
 pub mod locator;
+pub mod losses;
 mod message;
 mod removed;
 pub mod subscriptions;
