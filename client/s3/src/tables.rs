@@ -36,15 +36,18 @@ impl Bucket {
         Bucket { fs, ..self.clone() }.open_below(&format!("{url}/.snapshot/{snapshot}"), key, views).await
     }
 
-    /// Fails for a key that a table needs.
+    /// Fails for a key that a table needs, or may need.
     pub(crate) async fn check_unused(&self, key: &Key, cache: &RevisionCache) -> S3Result<()> {
-        if key.is_directory || found(Box::pin(is_in_use(&self.fs, &key.path, cache)).await)? != Some(true) {
+        if key.is_directory {
             return Ok(());
         }
-        Err(s3_error!(
-            AccessDenied,
-            "an Iceberg table needs this file: load the table again, or drop it, or use `weft rm`"
-        ))
+
+        let why = match Box::pin(is_in_use(&self.fs, &key.path, cache)).await {
+            Ok(true) => "an Iceberg table needs this file".into(),
+            Err(Error::Denied(why)) => why,
+            other => return found(other).map(drop),
+        };
+        Err(s3_error!(AccessDenied, "{why}: load the table again, or drop it, or use `weft rm`"))
     }
 
     async fn open_below(&self, url: &str, key: &str, views: &RevisionCache) -> S3Result<Object> {

@@ -15,7 +15,7 @@ use super::error::Error;
 use super::format::Location;
 use super::names::unescape;
 use super::namespaces::{NAMES_DIR, PROPERTIES, entry_of};
-use super::pointer::{POINTER, Pointer};
+use super::pointer::{METADATA_DIR, POINTER, Pointer};
 use super::references::References;
 use crate::RevisionCache;
 use crate::dir::Dir;
@@ -32,7 +32,8 @@ struct Needed {
     hashes: HashSet<u64>,
 }
 
-/// Whether a table of the catalog needs the file at `path`. `fs` is confined to a bucket.
+/// Whether a table of the catalog needs the file at `path`. `fs` is confined to a bucket. Fails if a table that may need
+/// it is damaged, or cannot be read by the caller.
 pub async fn is_in_use(fs: &Fs, path: &str, cache: &RevisionCache) -> Result<bool> {
     let Some(file) = visible(fs.symlink_metadata(path).await.map_err(Into::into))? else { return Ok(false) };
     let is_of_catalog = path.ends_with(POINTER) || split(split(path).0).1 == NAMES_DIR;
@@ -40,13 +41,13 @@ pub async fn is_in_use(fs: &Fs, path: &str, cache: &RevisionCache) -> Result<boo
         return Ok(false);
     }
 
-    // A table that is damaged, or that the caller cannot read, protects nothing.
-    let found = match Box::pin(find(fs, path, cache)).await {
-        Err(Error::Other(crate::Error::Invalid(_))) => None,
-        Err(Error::Other(error)) => visible(Err(error))?,
-        found => found.ok(),
-    };
-    Ok(found == Some(true))
+    match Box::pin(find(fs, path, cache)).await {
+        Ok(is_needed) => Ok(is_needed),
+        Err(Error::Other(error)) if error.is_transient() => Err(error),
+        Err(Error::Other(error)) => Err(crate::Error::Denied(format!("an Iceberg table may need this file ({error})"))),
+        // No namespace or table has such a name.
+        Err(_) => Ok(false),
+    }
 }
 
 async fn find(fs: &Fs, path: &str, cache: &RevisionCache) -> super::Result<bool> {
@@ -72,11 +73,15 @@ async fn find(fs: &Fs, path: &str, cache: &RevisionCache) -> super::Result<bool>
 
     let path = parts.collect::<Vec<_>>().join("/");
     let pointer = pointer.checked(&dir.path)?;
-    let is_needed = path == POINTER || {
-        let needed = Box::pin(needed(&bucket, &dir, &pointer, &revision, cache)).await?;
-        needed.hashes.contains(&needed.hasher.hash_one(&path))
-    };
-    Ok(is_needed && bucket.is_named(&dir, &pointer).await?)
+    if !bucket.is_named(&dir, &pointer).await? {
+        return Ok(false);
+    }
+    if path == POINTER {
+        return Ok(true);
+    }
+
+    let needed = Box::pin(needed(&bucket, &dir, &pointer, &revision, cache)).await?;
+    Ok(needed.hashes.contains(&needed.hasher.hash_one(&path)))
 }
 
 async fn needed(
@@ -86,14 +91,14 @@ async fn needed(
     revision: &Attr,
     cache: &RevisionCache,
 ) -> Result<Arc<Needed>> {
-    /// The keys of one request are deleted together, and one of them reads the manifests for all.
-    static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-
     let part = join("needed", &pointer.metadata);
     if let Some(needed) = cache.get(revision, &part) {
         return Ok(needed);
     }
-    let _turn = TURN.lock().await;
+
+    // The keys of one request are deleted together, and one of them reads the manifests for all. Commits take turns in
+    // the table's own directory, and do not wait for this.
+    let _turn = dir.child(METADATA_DIR).await?.turn().await;
     if let Some(needed) = cache.get(revision, &part) {
         return Ok(needed);
     }
