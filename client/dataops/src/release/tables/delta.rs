@@ -148,7 +148,11 @@ fn in_commit(json: &[u8]) -> Option<String> {
 }
 
 fn leaves(path: &str) -> bool {
-    let has_scheme = path.split_once(":/").is_some_and(|(scheme, _)| !scheme.contains(['/', '=']));
+    // Hadoop writes URLs without a host with one slash. The name of a partition column may look like any other scheme.
+    let is_url = |(scheme, rest): (&str, &str)| {
+        rest.starts_with('/') && !scheme.contains(['/', '=']) || ["file", "dbfs", "hdfs", "viewfs"].contains(&scheme)
+    };
+    let has_scheme = path.split_once(":/").is_some_and(is_url);
     has_scheme || path.starts_with('/') || components(path).any(|part| part == "..")
 }
 
@@ -159,7 +163,8 @@ mod tests {
     #[test]
     fn only_a_path_that_leaves_the_table_is_found() {
         let add = |path: &str| format!("{{\"commitInfo\":{{}}}}\n{{\"add\":{{\"path\":\"{path}\"}}}}\n");
-        for path in ["part-0.parquet", "at=12:00/part-0.parquet", "url=http:/part-0.parquet"] {
+        for path in ["part-0.parquet", "at=12:00/part-0.parquet", "url=http:/part-0.parquet", "km:/h=1/part-0.parquet"]
+        {
             assert_eq!(in_commit(add(path).as_bytes()), None);
         }
         for path in ["s3://lake/t/f", "file:/mnt/f", "/mnt/f", "../t/f"] {
