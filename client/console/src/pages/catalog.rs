@@ -161,8 +161,9 @@ pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extens
     let dir = if is_release { format!("{path}/@latest") } else { path.clone() };
     let card = if listed.access { preview::render(&fs, format!("{dir}/README.md").as_ref()).await.ok() } else { None };
 
-    let iceberg = if listed.access { Box::pin(Summary::read(&fs, &dir)).await.ok().flatten() } else { None };
-    let columns = iceberg.as_ref().map_or(columns, |table| &table.columns);
+    let summarized = if listed.access { Box::pin(Summary::read(&fs, &dir)).await } else { Ok(None) };
+    let iceberg = summarized.as_ref().ok().and_then(Option::as_ref);
+    let columns = iceberg.map_or(columns, |table| &table.columns);
 
     let strict = fs.client().strict_policies().await?;
     let may_inherit = is_release && listed.policies.iter().any(|policy| strict.contains(policy));
@@ -187,7 +188,8 @@ pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extens
                 tr { th scope="row" { (column.name) } td { (column.kind.as_deref().unwrap_or("–")) } }
             } }))
         }
-        @if let Some(table) = iceberg.as_ref().filter(|table| !table.snapshots.is_empty()) { (history(table)) }
+        @if let Some(table) = iceberg.filter(|table| !table.snapshots.is_empty()) { (history(table)) }
+        @if let Err(error) = &summarized { p.card { "Its history cannot be read: " (error) } }
         @if !versions.is_empty() {
             h2 { "Versions" }
             p.labels {
