@@ -78,9 +78,10 @@ impl Server {
 
     /// The URL of the S3 gateway for this client, if one is known.
     pub(crate) fn s3_url(&self, call: &Call) -> Result<Option<String>> {
-        let (None, Some(port)) = (&self.options.s3_url, self.options.s3_port) else {
-            return Ok(self.options.s3_url.clone());
-        };
+        if let Some(url) = &self.options.s3_url {
+            return Ok(Some(url.clone()));
+        }
+        let Some(port) = self.options.s3_port else { return Ok(None) };
 
         let scheme = if self.options.tls.is_some() { "https" } else { "http" };
         Ok(Some(format!("{scheme}://{}:{port}", self.requested_origin(call)?.1.host())))

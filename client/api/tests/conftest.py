@@ -43,13 +43,8 @@ def wait_until(condition, seconds=60):
         time.sleep(0.05)
 
 
-class Gateway:
-    def __init__(self, *args):
-        self.process = subprocess.Popen(["weft", "gateway", "--api", ":0", *args], stdout=subprocess.PIPE, text=True)
-        self.url = self.process.stdout.readline().split()[-1]
-
-    def mlflow(self, key):
-        return Server(f"{self.url}/mlflow", (key["access_key"], key["secret_key"]))
+class Running:
+    """Stops its `process` at the end of a `with`."""
 
     def __enter__(self):
         return self
@@ -58,6 +53,15 @@ class Gateway:
         if self.process.poll() is None:
             self.process.terminate()
             assert self.process.wait(60) == 0
+
+
+class Gateway(Running):
+    def __init__(self, *args):
+        self.process = subprocess.Popen(["weft", "gateway", "--api", ":0", *args], stdout=subprocess.PIPE, text=True)
+        self.url = self.process.stdout.readline().split()[-1]
+
+    def mlflow(self, key):
+        return Server(f"{self.url}/mlflow", (key["access_key"], key["secret_key"]))
 
 
 class Server:

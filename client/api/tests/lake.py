@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.fs
 import pyarrow.parquet as pq
 import requests
-from conftest import new_key, unique, weft
+from conftest import Running, new_key, unique, weft
 from pyiceberg import manifest
 from pyiceberg.catalog.rest import RestCatalog
 from pyiceberg.table import update
@@ -18,7 +18,7 @@ from pyiceberg.typedef import Record
 FILE_PATH, POS = 2147483546, 2147483545
 
 
-class Lake:
+class Lake(Running):
     """`site` names the variables of another cluster."""
 
     def __init__(self, *args, site=None):
@@ -59,14 +59,6 @@ class Lake:
     def call(self, method, path, key=None, **options):
         headers = {"authorization": f"Bearer {self.token(key)}"}
         return requests.request(method, f"{self.uri}/v1/{path}", headers=headers, timeout=120, **options)
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        if self.process.poll() is None:
-            self.process.terminate()
-            assert self.process.wait(60) == 0
 
 
 def rows(*numbers):

@@ -232,10 +232,15 @@ def test_access_is_not_set_on_another_directory_than_the_table_of_that_name(lake
     directory = create(catalog, 2).location().removeprefix("s3:/")
     lake.weft("policy", "create", name, "--read", "u:admin", "--write", "u:admin")
 
-    for command in (("share", "--with", f"u:{colleague}"), ("policy", "attach", name)):
+    changes = [("share", "--with", f"u:{colleague}"), ("policy", "attach", name)]
+    for command in [*changes, ("share",), ("access", "explain"), ("access", "who-can")]:
         assert directory in failure(*command, f"/{name}/sales/orders")
         lake.weft(*command, f"/{name}/sales/orders/.")
         lake.weft(*command, f"{directory}/.")
+
+    lake.weft("policy", "create", f"{name}-closed", "--read", f"u:{colleague}", "--write", f"u:{colleague}")
+    lake.weft("policy", "attach", f"{name}-closed", f"{directory}/.")
+    assert "another directory" in failure(*changes[0], f"/{name}/sales/orders"), "the table cannot be read"
 
 
 def test_a_read_after_a_promotion_keeps_the_owner(lake, tmp_path):

@@ -167,10 +167,45 @@ def test_a_renamed_table_is_left_out_without_its_name(lake, volume):
     catalog.rename_table("staging.t", "sales.pii")
     catalog.drop_namespace("staging")
 
-    for excluded in ("sales/pii", ".iceberg"):
-        assert (
-            "staging/t is left out" in publish(f"weft:/{name}", f"/{volume}/all", "--exclude", excluded)["warnings"][0]
-        )
+    def files(excluded):
+        plan = publish(f"weft:/{name}", f"/{volume}/all", "--exclude", excluded, "--dry-run")
+        return "\n".join(plan["files"])
+
+    for excluded in ("sales/pii", "pii/", "sales/p*/**", ".iceberg"):
+        assert "staging/t/" not in files(excluded) and "sales/orders/" in files(excluded)
+
+
+def test_a_pattern_holds_for_the_files_of_a_table_by_its_name(lake, volume):
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("my ns")
+    create(catalog, 1, name="my ns.pii")
+    catalog.drop_table("my ns.pii")
+    table = create(catalog, 2, name="my ns.pii")
+    with table.io.new_output(f"{table.location()}/notes.txt").create() as file:
+        file.write(b"secret")
+
+    for pattern in ("my ns/pii/data/*.parquet", "my~20ns/pii/data", "**/pii/data/0*"):
+        assert "excluded" in failure("dataset", "publish", f"weft:/{name}", f"/{volume}/all", "--exclude", pattern)
+
+    subprocess.run(["weft", "put", "-", f"/{name}/my~20ns/.weftignore"], input=b"/pii/*.txt", check=True)
+    assert "notes.txt" not in str(publish(f"weft:/{name}", f"/{volume}/all", "--dry-run")["files"])
+
+
+def test_a_name_never_falls_back_to_the_directory_of_another_table(lake, volume, tmp_path):
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    create(catalog, 1)
+    create(catalog, 2, name="staging.orders")
+    catalog.rename_table("sales.orders", "sales.old")
+    assert "of the table old" in publish(f"weft:/{name}/sales/orders", f"/{name}/one")["warnings"][0]
+
+    catalog.rename_table("staging.orders", "sales.orders")
+    weft("get", "-r", f"/{name}/sales", tmp_path / "sales")
+    assert "staging/orders is missing" in failure("dataset", "publish", tmp_path / "sales/orders", f"/{name}/one")
+
+    for source in (f"{tmp_path}/sales/orders/.", f"weft:/{name}/sales/orders/."):
+        publish(source, f"/{name}/one")
+        assert numbers(catalog.load_table(("@latest", "one"))) == [1]
 
 
 def test_a_table_of_two_formats_keeps_the_files_of_both(lake):
@@ -214,6 +249,14 @@ def test_s3_deletes_only_the_old_files_that_a_table_does_not_need(lake):
         os.utime(path, (0, 0))
     sweep()
     assert numbers(catalog.load_table("sales.orders")) == [1] and "orphan" not in lake.files(name)
+
+    table.transaction().set_properties(uncached="true").commit_transaction()
+    files.append(MOUNT / table.metadata_location.removeprefix("s3://"))
+    with table.io.new_output(table.metadata_location).create(overwrite=True) as file:
+        file.write(b"damaged")
+    sweep()
+    assert ".parquet" in lake.files(name), "a table that cannot be read may need any file"
+
     catalog.drop_table("sales.orders")
     sweep()
     assert ".parquet" not in lake.files(name)

@@ -323,7 +323,8 @@ impl Dir {
     /// Returns false if the file is not as `previous` says.
     pub(crate) async fn swap(&self, entry: &str, bytes: Bytes, previous: Option<Attr>) -> Result<bool> {
         if bytes.len() > MAX_DOCUMENT_BYTES {
-            let (path, limit) = (join(&self.path, entry), MAX_DOCUMENT_BYTES >> 20);
+            let path = join(&self.path, entry);
+            let limit = MAX_DOCUMENT_BYTES >> 20;
             return Err(Error::Invalid(format!("{path} would exceed {limit} MiB: log large values as artifacts")));
         }
 

@@ -145,7 +145,7 @@ pub(crate) async fn decide(
 }
 
 async fn readers(fs: &Fs, path: &str) -> Markup {
-    let found = access::who_can(fs, path, Right::Read).await;
+    let found = access::who_can(fs, &format!("{path}/."), Right::Read).await;
     html! {
         p {
             a href=(url("/files", path)) { (path) }

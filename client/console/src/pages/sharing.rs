@@ -39,7 +39,7 @@ pub(super) fn link(fs: &Fs, path: &str) -> Markup {
 pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extension<Fs>, uri: Uri) -> Result {
     let path = text_path_of(&uri);
     let fs = sharing::as_administrator(&fs, &path).await?;
-    let found = sharing::show(&fs, &path).await?;
+    let found = sharing::show(&fs, &directory(&path)).await?;
     let rights = rights::at(&fs, path.as_ref()).await?;
     let may_change = found.may_change && rights.is_mutable && rights.passes_policies;
     let attr = fs.metadata(&path).await?;
@@ -106,12 +106,17 @@ async fn apply(fs: Fs, path: String, form: Change) -> weft_dataops::Result<Strin
     let with = [form.with.trim().parse::<Grantee>()?];
     let fs = sharing::as_administrator(&fs, &path).await?;
     let report = match form.access {
-        Wanted::Read => sharing::share(&fs, &path, &with, Access::Read).await?,
-        Wanted::Write => sharing::share(&fs, &path, &with, Access::Write).await?,
-        Wanted::Nothing => sharing::unshare(&fs, &path, &with).await?,
+        Wanted::Read => sharing::share(&fs, &directory(&path), &with, Access::Read).await?,
+        Wanted::Write => sharing::share(&fs, &directory(&path), &with, Access::Write).await?,
+        Wanted::Nothing => sharing::unshare(&fs, &directory(&path), &with).await?,
     };
 
     let mut notice = vec![format!("The access of {} was changed.", with[0])];
     notice.extend(report.warnings.iter().map(|warning| format!("Warning: {warning}.")));
     Ok(notice.join(" "))
+}
+
+/// The page is about a directory, even if an Iceberg table elsewhere has its name.
+fn directory(path: &str) -> String {
+    format!("{path}/.")
 }

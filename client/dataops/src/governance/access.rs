@@ -11,6 +11,7 @@ use weft_core::access::{EXECUTE, Object, READ, WRITE, teams, verdict};
 
 use super::{governance, inspect, now_s, origins, time};
 use crate::error::{Error, Result};
+use crate::iceberg::paths::check_is_directory;
 
 /// Whether a user may read or write a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -38,6 +39,7 @@ pub struct Rule {
 
 /// Explains the access of a user, or of the caller. Only governors may ask about others.
 pub async fn explain(fs: &Fs, path: &str, user: Option<&str>, right: Right) -> Result<Explanation> {
+    check_is_directory(fs, path).await?;
     let path = origins::resolve(fs, path).await?;
     let known = governance(fs).await?;
     let name = user.unwrap_or(&caller(&known)?.name);
@@ -71,6 +73,7 @@ pub async fn explain(fs: &Fs, path: &str, user: Option<&str>, right: Right) -> R
 
 /// The users that may read or write a path, by name. Governors only.
 pub async fn who_can(fs: &Fs, path: &str, right: Right) -> Result<Vec<Explanation>> {
+    check_is_directory(fs, path).await?;
     let path = origins::resolve(fs, path).await?;
     let (volume, place) = inspect(fs, &path).await?;
     let governing = origins::nearest(fs, &path).await?.governing;

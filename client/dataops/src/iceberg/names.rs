@@ -35,7 +35,7 @@ impl fmt::Display for TableName {
 }
 
 /// A name as a file name. Engines disagree about `%` and other signs in URLs, so each of their bytes becomes `~XX`.
-pub(super) fn escape(name: &str) -> Result<String> {
+pub(crate) fn escape(name: &str) -> Result<String> {
     let mut escaped = String::new();
     for (at, letter) in name.char_indices() {
         if letter.is_alphanumeric() || matches!(letter, '_' | '-') || letter == '.' && at > 0 {

@@ -37,6 +37,12 @@ pub(crate) struct Entry {
     pub(crate) directory: String,
 }
 
+impl Entry {
+    pub(crate) fn decode(json: &[u8]) -> std::result::Result<Entry, String> {
+        serde_json::from_slice(json).map_err(|error| error.to_string())
+    }
+}
+
 /// The REST specification's `UpdateNamespacePropertiesResponse`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]

@@ -98,9 +98,8 @@ impl Releases {
         Box::pin(async move {
             let path = self.check_target(path).await?;
             let (info, provenance) = self.describe(options).await?;
-            let named = tables::by_name(&self.fs, source).await?;
-            let note = named.as_ref().map(|dir| format!("the table {} is in {}", source.shown(""), dir.shown("")));
-            let (source, metadata_file) = tables::named_table(&self.fs, named.as_ref().unwrap_or(source)).await?;
+            let (source, note) = tables::by_name::source(&self.fs, source).await?;
+            let (source, metadata_file) = tables::named_table(&self.fs, &source).await?;
             let listing = self.list_source(&source).await?;
             let tables = Box::pin(TableSource::of(&self.fs, &listing)).await?;
             // Before a copy takes over the inputs of its origin, from which their policies may have been lifted.
@@ -216,7 +215,7 @@ impl Releases {
                 match inputs::is_uri(given) {
                     true => add_new(&mut provenance.external_inputs, tracking.stored_uri(given).await?),
                     false => {
-                        let table = Box::pin(tables::input_by_name(&self.fs, given)).await?;
+                        let table = Box::pin(tables::by_name::input(&self.fs, given)).await?;
                         add_new(&mut inputs, inputs::resolve(&self.fs, table.as_ref().unwrap_or(given), pin_id).await?);
                     }
                 }

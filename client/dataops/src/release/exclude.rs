@@ -56,6 +56,10 @@ impl Exclusions {
         false
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.options.is_empty() && self.by_dir.is_empty()
+    }
+
     pub(super) fn unused(&self) -> impl Iterator<Item = &String> {
         self.unused.iter()
     }

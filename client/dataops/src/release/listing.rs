@@ -2,6 +2,7 @@
 //!
 //! A source is listed before and after it is read. If both listings agree, it had that state as a whole in between.
 
+use std::collections::HashSet;
 use std::ffi::OsString;
 use std::path::Path;
 
@@ -15,6 +16,7 @@ use super::exclude::{Exclusions, IGNORE_FILE, is_internal};
 use super::ledger::CONCURRENCY;
 use super::source::Stat;
 use super::tables;
+use super::tables::by_name::{NamedPaths, path_of_entry};
 use super::tree::MAX_ENTRIES;
 use super::{Content, Entry, MANIFEST, Packaging, Source};
 use crate::error::{Error, Result};
@@ -77,7 +79,6 @@ impl Listing {
                 root: &root,
                 found: Vec::new(),
                 origins: Vec::new(),
-                origin_paths: Vec::new(),
                 warnings: Vec::new(),
                 excluded_logs: Vec::new(),
             };
@@ -87,7 +88,12 @@ impl Listing {
                 Scope::Files(files) => walk.add_files(files).await?,
             }
 
-            let Walk { mut found, origins, origin_paths, mut warnings, excluded_logs, .. } = walk;
+            let Walk { mut found, origins, mut warnings, excluded_logs, .. } = walk;
+            let (origin_paths, mut origins): (Vec<_>, Vec<_>) = origins.into_iter().unzip();
+            if matches!(root, Source::Local(_)) {
+                origins.clear();
+            }
+
             found.retain(|(entry, _)| entry.path != MANIFEST);
             found.sort_by(|a, b| a.0.path.cmp(&b.0.path));
             found.dedup_by(|a, b| a.0.path == b.0.path);
@@ -157,8 +163,7 @@ struct Walk<'a> {
     fs: &'a Fs,
     root: &'a Source,
     found: Vec<(Entry, Stat)>,
-    origins: Vec<(VolumeId, Ino)>,
-    origin_paths: Vec<String>,
+    origins: Vec<(String, (VolumeId, Ino))>,
     warnings: Vec<String>,
     excluded_logs: Vec<String>,
 }
@@ -205,11 +210,7 @@ impl Walk<'_> {
                     self.excluded_logs.extend(tables::is_delta_log(&path).then_some(path));
                     continue;
                 }
-                // A table is excluded by its name too, which its directory need not have.
-                let mut is_excluded = |table: String| {
-                    ["", "/data", "/metadata"].iter().any(|end| rules.excludes(&format!("{table}{end}"), true))
-                };
-                if tables::path_by_name(&path).is_some_and(&mut is_excluded) {
+                if path_of_entry(&path).is_some_and(|table| rules.excludes(&table, true)) {
                     continue;
                 }
                 text(name, || self.root.shown(&path))?;
@@ -227,8 +228,32 @@ impl Walk<'_> {
             }
         }
 
+        if !rules.is_empty() {
+            Box::pin(self.exclude_by_name(&mut rules)).await?;
+        }
         let root = self.root.shown("");
         self.warnings.extend(rules.unused().map(|pattern| format!("the pattern {pattern} excludes nothing in {root}")));
+        Ok(())
+    }
+
+    /// Patterns also hold for the path that an entry has by its table's name. All ignore files must have been read.
+    async fn exclude_by_name(&mut self, rules: &mut Exclusions) -> Result<()> {
+        let paths = self.found.iter().map(|(entry, _)| entry.path.as_str()).collect();
+        let named = NamedPaths::read(self.fs, self.root, paths).await?;
+
+        // A directory was found before its entries.
+        let mut excluded = HashSet::new();
+        for (Entry { path, .. }, stat) in &self.found {
+            if excluded.contains(split(path).0) {
+                excluded.insert(path.clone());
+            } else if named.of(path).iter().any(|other| rules.excludes(other, stat.kind == Kind::Directory)) {
+                excluded.insert(path.clone());
+                self.excluded_logs.extend(tables::is_delta_log(path).then(|| path.clone()));
+            }
+        }
+
+        self.found.retain(|(entry, _)| !excluded.contains(&entry.path));
+        self.origins.retain(|(path, _)| !excluded.contains(path));
         Ok(())
     }
 
@@ -268,10 +293,7 @@ impl Walk<'_> {
     }
 
     fn note_origin(&mut self, path: &str, stat: &Stat) {
-        self.origin_paths.push(path.into());
-        if matches!(self.root, Source::Cluster(_)) {
-            self.origins.push((VolumeId(stat.id.0), Ino(stat.id.1)));
-        }
+        self.origins.push((path.into(), (VolumeId(stat.id.0), Ino(stat.id.1))));
     }
 
     fn invalid(&self, path: &str, why: &str) -> Error {

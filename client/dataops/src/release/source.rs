@@ -46,6 +46,10 @@ impl Source {
     /// `weft:/path` is in the cluster, and anything else is local.
     pub fn parse(given: PathBuf) -> Result<Source> {
         match given.to_str().filter(|text| text.starts_with("weft:")) {
+            // It sets a directory apart from an Iceberg table with its name.
+            Some(text) if text.trim_end_matches('/').ends_with("/.") => {
+                Ok(Source::Cluster(join(&path::normalize(text)?, ".")))
+            }
             Some(text) => Ok(Source::Cluster(path::normalize(text)?)),
             None => Ok(Source::Local(given)),
         }
@@ -61,7 +65,7 @@ impl Source {
     }
 
     /// One of its subdirectories, or itself for an empty path.
-    pub(super) fn below(&self, dir: &str) -> Source {
+    pub(crate) fn below(&self, dir: &str) -> Source {
         match self {
             Source::Local(root) => Source::Local(below(root, dir)),
             Source::Cluster(root) if dir.is_empty() => Source::Cluster(root.clone()),

@@ -38,6 +38,7 @@ pub struct Share {
 
 /// Lists the shares of a path.
 pub async fn show(fs: &Fs, path: &str) -> Result<Sharing> {
+    crate::iceberg::paths::check_is_directory(fs, path).await?;
     let top = Box::pin(Node::open(fs, path)).await?;
     let attr = &top.inode.found;
     let mut acls = Acls::of(attr);

@@ -116,7 +116,10 @@ fn relocate_targets(relocation: &Relocation, file: &mut Value) {
     let has_both = moved.iter().all(Option::is_some);
 
     for (ids @ [map, key, _], url) in BOUNDS.into_iter().zip(moved) {
-        if has_both && let (Some(bound), Some(url)) = (path_bound(file, ids), url) {
+        if has_both
+            && let Some(url) = url
+            && let Some(bound) = path_bound(file, ids)
+        {
             *bound = url.into();
         } else if let Some(Value::Array(pairs)) = field(file, map) {
             pairs.retain_mut(|pair| !is_of_paths(pair, key));

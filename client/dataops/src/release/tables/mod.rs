@@ -1,6 +1,7 @@
 //! Tables in a release. Their logs hold absolute paths and depend on file times, so a plain copy would read its source,
 //! or nothing. A version either reads as its source did, with that gone, or is refused.
 
+pub(super) mod by_name;
 mod delta;
 pub(super) mod frozen;
 mod iceberg;
@@ -17,13 +18,10 @@ use super::content::sha256;
 use super::listing::{Listing, Scope};
 use super::upload::Blob;
 use super::{Content, Entry, Release, Source};
-use crate::error::{At, Error, Result, visible};
+use crate::error::{At, Error, Result};
 use crate::iceberg::files::Files;
-use crate::iceberg::names::unescape;
 use crate::iceberg::namespaces::{NAMES_DIR, entry_of};
-use crate::iceberg::paths::{directory_by_name, local_directory_by_name};
 use crate::iceberg::pointer::{METADATA_DIR, POINTER, metadata_number};
-use crate::mount;
 use crate::path::{components, join, split};
 
 pub(crate) use self::delta::LOG as DELTA_LOG;
@@ -56,35 +54,6 @@ pub(super) fn find(entries: &[Entry]) -> BTreeSet<(String, Format)> {
     entries.iter().filter_map(table_of).collect()
 }
 
-/// The directory of the table that a source names as `NAMESPACE/NAME`, if that is another one.
-pub(super) async fn by_name(fs: &Fs, source: &Source) -> Result<Option<Source>> {
-    let path = match source {
-        Source::Cluster(path) => path.clone(),
-        Source::Local(path) => {
-            let path = std::path::absolute(path).unwrap_or_default();
-            let (Some(namespace), Some(name)) = (path.parent(), path.file_name()) else { return Ok(None) };
-            if !namespace.join(NAMES_DIR).exists() {
-                return Ok(None);
-            }
-            let Some(namespace) = visible(mount::cluster_path(fs, namespace).await)?.flatten() else {
-                return Ok(local_directory_by_name(namespace, &name.to_string_lossy()).map(Source::Local));
-            };
-            join(&namespace, name.display())
-        }
-    };
-    Ok(Box::pin(directory_by_name(fs, &path)).await?.map(Source::Cluster))
-}
-
-/// As [`by_name`], for an input. Its path may be in the cluster or on a mount.
-pub(super) async fn input_by_name(fs: &Fs, given: &str) -> Result<Option<String>> {
-    let mut found = by_name(fs, &Source::Local(given.into())).await?;
-    let path = given.strip_prefix("weft:").unwrap_or(given);
-    if found.is_none() && path.starts_with('/') {
-        found = by_name(fs, &Source::Cluster(path.into())).await?;
-    }
-    Ok(found.map(|dir| dir.shown("")))
-}
-
 /// For the metadata file of an Iceberg table: the table's directory, and the path of the file there. Any other source
 /// stays as it is.
 pub(super) async fn named_table(fs: &Fs, source: &Source) -> Result<(Source, Option<String>)> {
@@ -110,12 +79,6 @@ pub(super) fn keeps_time(path: &str) -> bool {
 
 pub(super) fn is_delta_log(path: &str) -> bool {
     split(split(path).0).1 == DELTA_LOG
-}
-
-/// `NAMESPACE/NAME`, for the path of a table's entry in its namespace.
-pub(super) fn path_by_name(entry: &str) -> Option<String> {
-    let (namespace, escaped) = entry_of(entry)?;
-    Some(join(namespace, unescape(escaped)?).trim_start_matches('/').into())
 }
 
 /// The version that the tables are prepared for.

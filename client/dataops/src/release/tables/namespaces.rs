@@ -86,8 +86,7 @@ impl Names {
 
 /// The way from a namespace to the directory of one of its entries, and whether a table there has that name.
 async fn way_to_table(fs: &Fs, tree: &Table<'_>, entry: &str, namespace: &str, name: &str) -> Result<(String, bool)> {
-    let decode = |bytes: bytes::Bytes| serde_json::from_slice(&bytes).map_err(|error| error.to_string());
-    let Entry { directory } = tree.files.decode(entry, decode).await?;
+    let Entry { directory } = tree.files.decode(entry, |bytes| Entry::decode(&bytes)).await?;
     let files = Files::new(fs, tree.files.root.below(&below(namespace, &directory)));
     let Some(link) = files.pointer().await?.and_then(|pointer| pointer.name) else { return Ok((directory, false)) };
 
