@@ -72,7 +72,7 @@ impl Repository {
             }
 
             let mut index = self.load_proven(&roster.condemned, transfer).await?;
-            let (pruned, marks) = match self.mark_kept(&history, retention, &index).await {
+            let (mut pruned, mut marks) = match self.mark_kept(&history, retention, &index).await {
                 // A listing may have omitted what seems to be missing.
                 Err(Error::Invalid(_)) => {
                     index = self.load_proven(&roster.condemned, transfer).await?;
@@ -80,6 +80,11 @@ impl Repository {
                 }
                 marked => marked?,
             };
+
+            // Rewriting a pack may meet damage, and an intact backup must not be gone by then.
+            while !pruned.removed.is_empty() && !self.prove_sparse(&mut index, &marks, transfer).await? {
+                (pruned, marks) = self.mark_kept(&history, retention, &index).await?;
+            }
 
             let backups = self.store.list(BACKUPS).await?;
             let pages = self.store.list(PAGES).await?;
@@ -117,21 +122,36 @@ impl Repository {
 
     /// The index, in which the best copy of each chunk that has several was read. The others are about to be deleted.
     async fn load_proven(&self, condemned: &BTreeSet<String>, transfer: &Transfer) -> Result<Index> {
-        let mut condition = self.condition().await?;
-        let mut index = Index::load_beside(self, condemned, &condition).await?;
-
+        let mut index = Index::load_beside(self, condemned, &self.condition().await?).await?;
         let copies = index.entries.chunk_by(|one, next| one.chunk == next.chunk);
         let repeated: Vec<(ChunkId, u32)> =
             copies.filter(|copies| copies.len() > 1).map(|copies| (copies[0].chunk, copies[0].stored_bytes)).collect();
-        for batch in batches(&repeated) {
+
+        self.prove(&mut index, &repeated, transfer).await?;
+        Ok(index)
+    }
+
+    /// As [`Repository::prove`], for the chunks that would be moved to new packs.
+    async fn prove_sparse(&self, index: &mut Index, marks: &Marks, transfer: &Transfer) -> Result<bool> {
+        let sparse = Garbage::find(index, marks, &BTreeMap::new(), &BTreeSet::new()).sparse;
+        let entries = sparse.iter().flat_map(|(_, used)| used).map(|at| &index.entries[*at]);
+        let moved: Vec<(ChunkId, u32)> = entries.map(|entry| (entry.chunk, entry.stored_bytes)).collect();
+        self.prove(index, &moved, transfer).await
+    }
+
+    /// Reads these chunks, with their stored sizes. Returns false if that has found new damage, which is recorded.
+    async fn prove(&self, index: &mut Index, chunks: &[(ChunkId, u32)], transfer: &Transfer) -> Result<bool> {
+        let mut condition = self.condition().await?;
+        let known = index.findings();
+        for batch in batches(chunks) {
             index.read(self, &Vec::from_iter(batch.into_iter().map(|(chunk, _)| chunk)), transfer).await?;
         }
 
-        if condition.add_findings(&index) {
-            self.record_findings(&index, transfer).await;
+        if condition.add_findings(index) {
+            self.record_findings(index, transfer).await;
             index.distrust(&condition);
         }
-        Ok(index)
+        Ok(index.findings() == known)
     }
 
     /// Selects the backups to keep, and marks what they need. One that turns out to lack data displaces no other.

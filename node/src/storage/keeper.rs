@@ -1,6 +1,6 @@
 //! Runs the background work of each space that has a tier rule or locators, on the leader of its group.
 //!
-//! Only lost objects are recorded. The locators and the directory show a new leader what is left to do.
+//! All its state is soft: the locators and the directory show a new leader what is left to do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +15,6 @@ use weft_core::level::FeatureLevel;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_core::storage::locator::{self, Listed, LocatorStep};
-use weft_core::storage::losses::Loss;
 use weft_core::storage::{StorageUsage, TierId};
 use weft_proto::pb;
 
@@ -52,16 +51,6 @@ pub(super) struct SpaceState {
 }
 
 impl SpaceState {
-    /// What earlier leaders have found.
-    fn recorded(group: &Group) -> BTreeMap<SpaceId, SpaceState> {
-        let state = |loss: Loss| {
-            let tier = loss.tier?;
-            let lost = loss.chunks.into_iter().map(|chunk| (chunk, tier.clone())).collect();
-            Some((loss.space, SpaceState { lost, ..SpaceState::default() }))
-        };
-        group.recorded_losses().into_iter().filter_map(state).collect()
-    }
-
     pub(super) fn note_scrub(&mut self, tier: String, failure: Option<Refusal>) {
         let (count, _) = self.failed_scrubs.remove(&tier).unwrap_or_default();
         self.failed_scrubs.extend(failure.map(|why| (tier, (count + 1, why.to_string()))));
@@ -90,11 +79,8 @@ impl Spaces {
         self.0.lock().get_mut(&space).map(use_it)
     }
 
-    pub(super) fn troubles(&self, led: &[Arc<Group>]) -> Vec<pb::TierTrouble> {
-        let mut without_keeper: BTreeMap<_, _> = led.iter().flat_map(|group| SpaceState::recorded(group)).collect();
-        let kept = self.0.lock();
-        without_keeper.retain(|space, _| !kept.contains_key(space));
-        kept.iter().chain(&without_keeper).flat_map(|(space, state)| state.troubles(*space)).collect()
+    pub(super) fn troubles(&self) -> Vec<pb::TierTrouble> {
+        self.0.lock().iter().flat_map(|(space, state)| state.troubles(*space)).collect()
     }
 }
 
@@ -144,10 +130,9 @@ impl Keepers {
             }
 
             for group in storage.groups.iter().flat_map(|groups| groups.at_work()) {
-                let mut recorded = SpaceState::recorded(&group);
                 for space in storage.spaces_to_keep(&group) {
                     if storage.spaces.with(space, |_| ()).is_none() {
-                        storage.spaces.0.lock().insert(space, recorded.remove(&space).unwrap_or_default());
+                        storage.spaces.0.lock().insert(space, SpaceState::default());
                         let keeper =
                             Keeper { node: self.clone(), storage: storage.clone(), group: group.clone(), space };
                         keepers.spawn(keeper.run());
@@ -168,8 +153,7 @@ impl Storage {
 
         let ruled = directory.rules.iter().map(|rule| rule.space);
         let ruled = ruled.filter(|space| self.group_of(*space) == Some(group.id()));
-        let located = group.read_local(locator::spaces).unwrap_or_default();
-        ruled.chain(located).chain(SpaceState::recorded(group).into_keys()).collect()
+        ruled.chain(group.read_local(locator::spaces).unwrap_or_default()).collect()
     }
 
     /// Whether a space has a rule or locators.
@@ -193,11 +177,7 @@ impl Keeper {
                 () = self.run_mover() => {}
                 () = self.run_janitor() => {}
                 () = self.run_scrub() => {}
-                () = self.run_recorder() => {}
             }
-            self.update(|state| state.lost.clear());
-            self.record_loss().await;
-
             // The next sweep may come after the space is gone.
             if self.tracks_objects() == Ok(false) {
                 self.scrub_tiers().await;
@@ -210,26 +190,6 @@ impl Keeper {
             () = work => {}
         }
         self.space
-    }
-
-    async fn run_recorder(&self) {
-        loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            self.record_loss().await;
-        }
-    }
-
-    /// A scrub reads only a sample of the objects, so a new leader might never find the same damage.
-    async fn record_loss(&self) {
-        let loss = |state: &mut SpaceState| {
-            let tier = state.lost.values().next().cloned().unwrap_or_default();
-            Loss::new(self.space, Some(tier), state.lost.keys().copied())
-        };
-        if let Some(loss) = self.storage.spaces.with(self.space, loss)
-            && let Err(refusal) = self.group.record_loss(loss).await
-        {
-            tracing::debug!(space = %self.space, %refusal, "cannot record lost objects; will retry");
-        }
     }
 
     /// Whether the group has a table of unneeded objects. Without it, objects are deleted at once, and orphans are found

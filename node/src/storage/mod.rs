@@ -151,8 +151,7 @@ impl Storage {
     /// What is wrong with the tiers, as far as this node knows.
     pub(crate) fn findings(&self) -> Vec<pb::TierTrouble> {
         let mut found = self.tier_troubles();
-        let led = self.groups.as_ref().map(|groups| groups.at_work()).unwrap_or_default();
-        found.extend(self.spaces.troubles(&led));
+        found.extend(self.spaces.troubles());
         found
     }
 }
