@@ -64,8 +64,10 @@ impl Images {
                     let (pg, _) = choose(&self.copier.peers, &map, &ByChunk(chunk), factor)?;
                     Ok(ReferencedChunk { chunk, pg: pg.id, len })
                 };
-                let chunks = chunks.into_iter().map(place).collect::<Result<_, Refusal>>()?;
-                group.losses().suspect(space);
+                let chunks: Vec<_> = chunks.into_iter().map(place).collect::<Result<_, Refusal>>()?;
+                if let Some(first) = chunks.first() {
+                    group.note_lost_chunk(space, first.chunk).await?;
+                }
                 step(group, ImageStep::Receive { round, space, chunks }).await.map(|_| ImageReply::Done)
             }
             ImageAsk::Continuity => Ok(ImageReply::Continuity(group.watches().continuity(self.copier.rng.roll()))),

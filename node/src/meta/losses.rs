@@ -12,17 +12,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use weft_core::entry::Command;
 use weft_core::ids::{ChunkId, SpaceId};
-use weft_core::level::FeatureLevel;
+use weft_core::image::intake;
 use weft_core::machine;
-use weft_core::namespace::step::Step;
-use weft_core::refusal::Refusal;
 use weft_core::site::{ClusterMap, MemberState, Pg};
 use weft_core::storage::locator;
-use weft_core::storage::losses::{self, Loss};
+use weft_core::storage::losses::Loss;
 
 use super::copier::Copier;
+use super::known_losses::LostObjects;
 use super::{Group, Groups};
 use crate::chunk::Census;
 use crate::map::SharedMap;
@@ -37,71 +35,34 @@ const FIRST_PAUSE: Duration = Duration::from_secs(60);
 /// The pause before a page is checked again.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// A leader's walks through the spaces of its group. It starts empty in every term.
+/// A leader's soft state about the losses of its group. It starts empty in every term.
 #[derive(Default)]
 pub(crate) struct Losses {
     walks: Mutex<BTreeMap<SpaceId, Walk>>,
-    /// The spaces that an image has brought with lost chunks. Their first walk does not wait.
-    suspected: Mutex<BTreeSet<SpaceId>>,
+    /// `None` until the recorded ones have been read.
+    pub(super) objects: Mutex<Option<BTreeMap<SpaceId, LostObjects>>>,
     /// In a standby's system group: the spaces with chunks that the source has lost too.
     shared: Mutex<BTreeSet<SpaceId>>,
-    /// When the standby was first seen to have taken over.
-    thawed: Mutex<Option<Instant>>,
 }
 
 impl Losses {
     pub(crate) fn clear(&self) {
         self.walks.lock().clear();
+        self.objects.lock().take();
         self.shared.lock().clear();
     }
 
-    pub(crate) fn suspect(&self, space: SpaceId) {
-        self.suspected.lock().insert(space);
+    /// Those whose walk has met a loss.
+    pub(super) fn spaces(&self) -> Vec<SpaceId> {
+        self.walks.lock().iter().filter(|(_, walk)| walk.has_loss).map(|(space, _)| *space).collect()
     }
 
     pub(crate) fn shared(&self) -> BTreeSet<SpaceId> {
         self.shared.lock().clone()
     }
 
-    /// As [`Losses::shared`], for the status. After a takeover they count until the walks have had time to find them.
-    pub(crate) fn inherited(&self, is_frozen: bool) -> BTreeSet<SpaceId> {
-        let mut thawed = self.thawed.lock();
-        let mut shared = self.shared.lock();
-        if is_frozen || shared.is_empty() {
-            *thawed = None;
-        } else if thawed.get_or_insert_with(Instant::now).elapsed() > FIRST_PAUSE + 2 * RETRY_PAUSE {
-            shared.clear();
-        }
-        shared.clone()
-    }
-
     pub(crate) fn set_shared(&self, spaces: BTreeSet<SpaceId>) {
         *self.shared.lock() = spaces;
-    }
-}
-
-impl Group {
-    /// The spaces that are known to have lost all replicas of a chunk.
-    pub(crate) fn spaces_with_lost_chunks(&self) -> BTreeSet<SpaceId> {
-        let recorded = self.recorded_losses().into_iter().filter(|loss| loss.tier.is_none());
-        let mut spaces: BTreeSet<SpaceId> = recorded.map(|loss| loss.space).collect();
-        spaces.extend(self.losses().walks.lock().iter().filter(|(_, walk)| walk.has_loss).map(|(space, _)| *space));
-        spaces
-    }
-
-    pub(crate) fn recorded_losses(&self) -> Vec<Loss> {
-        self.read_local(losses::all).unwrap_or_default()
-    }
-
-    /// Brings the record up to date. Below feature level 12 there is none, and a new leader must find the loss again.
-    pub(crate) async fn record_loss(&self, loss: Loss) -> Result<(), Refusal> {
-        let is_same_kind = |other: &Loss| other.space == loss.space && other.tier.is_some() == loss.tier.is_some();
-        let recorded = self.read_local(losses::all)?.into_iter().find(is_same_kind);
-        if recorded.map(|it| it.chunks).unwrap_or_default() != loss.chunks && self.level()? >= FeatureLevel::REFERENCES
-        {
-            self.propose(None, Command::Step(Step::NoteLoss(Box::new(loss)))).await?;
-        }
-        Ok(())
     }
 }
 
@@ -133,6 +94,10 @@ impl Finder {
 
             let mut is_idle = true;
             for group in self.groups.at_work() {
+                // A walk would end the losses of an image whose records are yet to come.
+                if group.read_local(intake::is_importing) != Ok(false) {
+                    continue;
+                }
                 for (space, after) in self.due(&group, &map, restarts) {
                     self.advance(&group, space, after).await;
                     is_idle = false;
@@ -159,10 +124,10 @@ impl Finder {
 
         let mut due = Vec::new();
         for space in spaces {
-            let has_loss = lost.contains(&space);
-            let new = || Walk { due: Some(if has_loss { now } else { first }), has_loss, ..Walk::default() };
-            let walk = walks.entry(space).or_insert_with(new);
-            if group.losses().suspected.lock().remove(&space) || restarts {
+            let walk = walks.entry(space).or_insert_with(|| Walk { due: Some(first), ..Walk::default() });
+            // An earlier leader, or an import, has recorded it.
+            let is_news = lost.contains(&space) && !std::mem::replace(&mut walk.has_loss, true);
+            if is_news || restarts {
                 walk.after = None;
                 walk.due = Some(now);
             }

@@ -26,6 +26,7 @@ mod group;
 mod groups;
 mod history;
 mod invalidation;
+pub(crate) mod known_losses;
 mod leases;
 mod locks;
 pub mod log;

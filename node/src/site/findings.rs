@@ -44,12 +44,11 @@ pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &C
     for group in groups.led() {
         let stalled = group.consensus().stalled_voters().into_iter();
         findings.stalled_replicas.extend(stalled.map(|node| pb::StalledReplica { group: group.id().0, node: node.0 }));
-        let inherited = group.losses().inherited(group.is_frozen());
-        findings.spaces_with_lost_chunks.extend(inherited.iter().map(|space| space.0));
         if group.consensus().has_applied_own_term() {
             findings.volumes_without_records.extend(volumes_without_records(&group, map).iter().map(|id| id.0));
         }
         if group.is_frozen() {
+            findings.spaces_with_lost_chunks.extend(group.losses().shared().iter().map(|space| space.0));
             continue;
         }
         if group.id() == GroupId::SYSTEM

@@ -15,6 +15,7 @@ use super::keeper::{Keeper, PAGE_PAUSE, trouble_of};
 use super::passes::Passes;
 use super::scrub::{in_words, is_referenced};
 use crate::meta::garbage::delete_replicas;
+use crate::meta::known_losses::LostObjects;
 
 /// Concurrent requests to the store.
 const REQUESTS: usize = 16;
@@ -47,13 +48,21 @@ impl Keeper {
 
             let mut locators = 0;
             let result = self.clean(&mut tracker, is_full, &mut locators).await;
+            self.forget_freed_losses().await;
             let is_busy = self.storage.spaces.with(self.space, |state| {
                 state.janitor_trouble = trouble_of(&result);
-                state.lost.retain(|chunk, _| is_referenced(&self.group, self.space, *chunk));
                 state.usage.as_ref().is_none_or(|usage| usage.left_bytes > 0)
             });
 
             tokio::time::sleep(passes.pause(locators, is_busy == Some(true) && result.is_ok())).await;
+        }
+    }
+
+    pub(super) async fn forget_freed_losses(&self) {
+        let forget = |lost: &mut LostObjects| lost.retain(|chunk, _| is_referenced(&self.group, self.space, *chunk));
+        let changed = self.group.change_lost_objects(self.space, forget);
+        if let Err(refusal) = changed.and(self.group.record_lost_objects(self.space).await) {
+            tracing::debug!(space = %self.space, %refusal, "cannot record lost objects; will retry");
         }
     }
 

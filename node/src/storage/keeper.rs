@@ -42,8 +42,6 @@ pub(super) struct SpaceState {
     pub(super) janitor_trouble: Option<String>,
     /// The uploads that failed in the mover's present pass.
     pub(super) failed_uploads: usize,
-    /// The referenced chunks whose objects are missing, damaged or archived, with the name of their tier.
-    pub(super) lost: BTreeMap<ChunkId, String>,
     /// The tiers that the space has used in this term.
     pub(super) tiers: BTreeSet<TierId>,
     /// For each tier's name, how many scrubs have failed in a row, and why.
@@ -56,17 +54,9 @@ impl SpaceState {
         self.failed_scrubs.extend(failure.map(|why| (tier, (count + 1, why.to_string()))));
     }
 
-    fn troubles(&self, space: SpaceId) -> Vec<pb::TierTrouble> {
-        let mut troubles = Vec::new();
-        if let Some(tier) = self.lost.values().next().cloned() {
-            let lost_objects = self.lost.len() as u64;
-            troubles.push(pb::TierTrouble { tier, space: space.0, lost_objects, ..Default::default() });
-        }
-
-        for (tier, (_, why)) in self.failed_scrubs.iter().filter(|(_, (count, _))| *count >= MAX_FAILED_SCRUBS) {
-            troubles.push(pb::TierTrouble { tier: tier.clone(), why: why.clone(), ..Default::default() });
-        }
-        troubles
+    fn troubles(&self) -> impl Iterator<Item = pb::TierTrouble> {
+        let lasting = self.failed_scrubs.iter().filter(|(_, (count, _))| *count >= MAX_FAILED_SCRUBS);
+        lasting.map(|(tier, (_, why))| pb::TierTrouble { tier: tier.clone(), why: why.clone(), ..Default::default() })
     }
 }
 
@@ -80,7 +70,7 @@ impl Spaces {
     }
 
     pub(super) fn troubles(&self) -> Vec<pb::TierTrouble> {
-        self.0.lock().iter().flat_map(|(space, state)| state.troubles(*space)).collect()
+        self.0.lock().values().flat_map(SpaceState::troubles).collect()
     }
 }
 
@@ -153,7 +143,9 @@ impl Storage {
 
         let ruled = directory.rules.iter().map(|rule| rule.space);
         let ruled = ruled.filter(|space| self.group_of(*space) == Some(group.id()));
-        ruled.chain(group.read_local(locator::spaces).unwrap_or_default()).collect()
+        let located = group.read_local(locator::spaces).unwrap_or_default();
+        let with_losses = group.with_lost_objects(|all| Vec::from_iter(all.keys().copied())).unwrap_or_default();
+        ruled.chain(located).chain(with_losses).collect()
     }
 
     /// Whether a space has a rule or locators.
@@ -178,6 +170,8 @@ impl Keeper {
                 () = self.run_janitor() => {}
                 () = self.run_scrub() => {}
             }
+            self.forget_freed_losses().await;
+
             // The next sweep may come after the space is gone.
             if self.tracks_objects() == Ok(false) {
                 self.scrub_tiers().await;

@@ -44,6 +44,7 @@ use crate::identity::Identity;
 use crate::level::LevelFence;
 use crate::map::SharedMap;
 use crate::meta::Groups;
+use crate::meta::known_losses::LostObjects;
 use crate::mirror::Mirrors;
 use crate::peers::Peers;
 
@@ -125,10 +126,33 @@ impl Storage {
             return self.fetch_through_leader(space, chunk).await;
         }
 
-        self.download(space, chunk, location).await?.map_err(|fault| {
-            let object = self.describe_object(space, chunk, location);
-            Refusal::offline(format!("{object} is {}: run `weft fsck --deep`", scrub::in_words(fault)))
-        })
+        let fault = match self.download(space, chunk, location).await? {
+            Ok(data) => return Ok(data),
+            Err(fault) => fault,
+        };
+        self.have_checked(space, chunk).await;
+
+        let object = self.describe_object(space, chunk, location);
+        Err(Refusal::offline(format!("{object} is {}: run `weft fsck --deep`", scrub::in_words(fault))))
+    }
+
+    /// Has the leader check an object that seems lost or mended. Otherwise the next scrub does that.
+    async fn have_checked(&self, space: SpaceId, chunk: ChunkId) {
+        if let Err(refusal) = self.suspect(space, chunk, true).await {
+            tracing::debug!(%space, %refusal, "cannot have an object checked");
+        }
+    }
+
+    pub(crate) async fn note_lost_replicas(&self, space: SpaceId, chunk: ChunkId) -> Result<(), Refusal> {
+        self.suspect(space, chunk, false).await
+    }
+
+    async fn suspect(&self, space: SpaceId, chunk: ChunkId, is_object: bool) -> Result<(), Refusal> {
+        if self.fence.level() < FeatureLevel::REFERENCES {
+            return Ok(());
+        }
+        let group = self.group_of(space).ok_or(Refusal::NoChunk)?;
+        self.ask_leader(group, &StorageAsk::Suspect { space, chunk, is_object }, CALL_TIMEOUT).await.map(drop)
     }
 
     /// The connection that a site behind NAT has opened ends at one node, so the leader fetches for all.
@@ -152,6 +176,16 @@ impl Storage {
     pub(crate) fn findings(&self) -> Vec<pb::TierTrouble> {
         let mut found = self.tier_troubles();
         found.extend(self.spaces.troubles());
+
+        for group in self.groups.iter().flat_map(|groups| groups.at_work()) {
+            let trouble = |(space, lost): (&SpaceId, &LostObjects)| pb::TierTrouble {
+                tier: lost.values().next().cloned().unwrap_or_default(),
+                space: space.0,
+                lost_objects: lost.len() as u64,
+                ..Default::default()
+            };
+            found.extend(group.with_lost_objects(|all| Vec::from_iter(all.iter().map(trouble))).unwrap_or_default());
+        }
         found
     }
 }

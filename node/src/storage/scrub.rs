@@ -2,7 +2,7 @@
 //!
 //! Below feature level 11 it also deletes the orphans that it finds. From then on, only `disposal` deletes objects.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use weft_core::machine::{self, ChunkState, ReferencedChunk};
 use weft_core::refusal::Refusal;
 use weft_core::storage::cold::MIN_BYTES;
 use weft_core::storage::locator::{self, Listed, Location};
-use weft_core::storage::{Checked, Fault, StorageAsk, TierId};
+use weft_core::storage::{Checked, Fault, StorageAsk, TierId, losses};
 
 use super::Storage;
 use super::keeper::{Keeper, Keepers};
@@ -20,6 +20,7 @@ use super::mismatches::Mismatches;
 use super::tiers::Connection;
 use crate::chunk::index::ChunkKey;
 use crate::meta::Group;
+use crate::meta::known_losses::LostObjects;
 
 /// The pause before a new leader's first scrub, and after one that failed.
 const FIRST_PAUSE: Duration = Duration::from_secs(60);
@@ -30,8 +31,6 @@ const DEEP_PAGE: usize = 8;
 const PAGE: usize = 256;
 /// Concurrent requests to the store.
 const REQUESTS: usize = 8;
-/// The most lost objects that are remembered for one space.
-const MAX_LOST: usize = 10_000;
 
 pub(super) fn in_words(fault: Fault) -> &'static str {
     match fault {
@@ -128,7 +127,7 @@ impl Keeper {
             page.into_iter().filter(is_in_tier).for_each(|one| mismatches.note_expected(one.chunk));
         }
 
-        let lost = self.storage.spaces.with(self.space, |state| state.lost.clone()).unwrap_or_default();
+        let lost = lost_objects(&self.group, self.space)?;
         let is_sampled = |one: &Listed| lost.contains_key(&one.chunk) || self.storage.rng.roll() % objects < SAMPLES;
         while let Some(page) = self.next_locators(&mut after).await? {
             let (sampled, mut others): (Vec<_>, Vec<_>) = page.into_iter().filter(is_in_tier).partition(is_sampled);
@@ -137,7 +136,7 @@ impl Keeper {
             others.retain(|one| mismatches.may_be_missing(one.chunk));
             self.storage.check(&self.group, self.space, &others, false).await?;
         }
-        Ok(())
+        self.group.record_lost_objects(self.space).await
     }
 
     async fn delete_if_orphan(&self, connection: &Connection, chunk: ChunkId, copy: ChunkId) -> Result<(), Refusal> {
@@ -183,6 +182,7 @@ impl Storage {
         let page = group.read(|view| locator::list(view, space, after, limit)).await?;
 
         let mut checked = self.check(group, space, &page, is_deep).await?;
+        group.record_lost_objects(space).await?;
         checked.next = page.get(limit - 1).map(|last| last.chunk);
         Ok(checked)
     }
@@ -191,13 +191,14 @@ impl Storage {
     async fn check(&self, group: &Group, space: SpaceId, page: &[Listed], is_deep: bool) -> Result<Checked, Refusal> {
         let objects = page.iter().filter(|listed| listed.locator.location.tier().is_some());
         let objects: Vec<_> = objects.filter_map(|listed| Some((listed, listed.referenced()?))).collect();
-        let lost = self.spaces.with(space, |state| state.lost.clone()).unwrap_or_default();
+        let lost = lost_objects(group, space)?;
         let must_read = |listed: &Listed| is_deep || lost.contains_key(&listed.chunk);
         let checks: Vec<_> =
             objects.iter().map(|(listed, _)| self.check_object(space, listed, must_read(listed))).collect();
         let faults: Vec<Option<Fault>> = futures::stream::iter(checks).buffered(REQUESTS).try_collect().await?;
 
         let mut checked = Checked::default();
+        let mut results = Vec::new();
         for ((listed, (pg, len)), fault) in objects.into_iter().zip(faults) {
             let Listed { chunk, locator, .. } = *listed;
             checked.chunks += 1;
@@ -205,14 +206,30 @@ impl Storage {
 
             let fault = fault.filter(|_| is_referenced(group, space, chunk));
             let tier = locator.location.tier().map(|tier| self.tier_name(tier)).unwrap_or_default();
-            self.spaces.with(space, |state| note(&mut state.lost, chunk, fault.map(|_| tier), must_read(listed)));
+            results.push((chunk, fault.map(|_| tier), must_read(listed)));
             if let Some(fault) = fault {
                 let object = self.describe_object(space, chunk, &locator.location);
                 tracing::error!("{object} is {}", in_words(fault));
                 checked.faults.push((ReferencedChunk { chunk, pg, len }, (fault, object)));
             }
         }
+
+        let note_all = |lost: &mut LostObjects| {
+            results.into_iter().for_each(|(chunk, tier, was_read)| note(lost, chunk, tier, was_read));
+        };
+        group.change_lost_objects(space, note_all)?;
         Ok(checked)
+    }
+
+    pub(super) async fn check_suspect(&self, group: &Group, space: SpaceId, chunk: ChunkId) -> Result<(), Refusal> {
+        let listed = group.read(|view| locator::listed(view, space, chunk)).await?;
+        self.check(group, space, listed.as_slice(), true).await?;
+
+        // A long list is left to the janitor, or each read of an archived tier would record all of it again.
+        if lost_objects(group, space)?.len() <= PAGE {
+            group.record_lost_objects(space).await?;
+        }
+        Ok(())
     }
 
     pub(super) async fn check_object(
@@ -237,10 +254,14 @@ pub(super) fn is_referenced(group: &Group, space: SpaceId, chunk: ChunkId) -> bo
     matches!(group.read_local(|view| machine::chunk_state(view, space, chunk)), Ok(ChunkState::Named { .. }) | Err(_))
 }
 
+fn lost_objects(group: &Group, space: SpaceId) -> Result<LostObjects, Refusal> {
+    group.with_lost_objects(|all| all.get(&space).cloned().unwrap_or_default())
+}
+
 /// Only reading an object shows that it is whole again.
-fn note(lost: &mut BTreeMap<ChunkId, String>, chunk: ChunkId, tier: Option<String>, was_read: bool) {
+fn note(lost: &mut LostObjects, chunk: ChunkId, tier: Option<String>, was_read: bool) {
     match tier {
-        Some(tier) if lost.len() < MAX_LOST => _ = lost.insert(chunk, tier),
+        Some(tier) if lost.len() < losses::MAX_CHUNKS => _ = lost.insert(chunk, tier),
         None if was_read => _ = lost.remove(&chunk),
         _ => {}
     }

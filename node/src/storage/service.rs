@@ -120,6 +120,13 @@ impl StorageService {
             StorageAsk::Check { space, after, is_deep } => {
                 StorageReply::Checked(storage.check_page(&group, space, after, is_deep).await?)
             }
+            StorageAsk::Suspect { space, chunk, is_object: false } => {
+                group.note_lost_chunk(space, chunk).await.map(|()| StorageReply::Done)?
+            }
+            StorageAsk::Suspect { space, chunk, is_object: true } => {
+                Box::pin(storage.check_suspect(&group, space, chunk)).await?;
+                StorageReply::Done
+            }
             StorageAsk::Fetch { space, chunk } => {
                 StorageReply::Data(storage.mirrors()?.fetch_lazily(&group, space, chunk).await?)
             }

@@ -211,7 +211,7 @@ impl Storage {
         let read = self.download(space, chunk, &location).await?;
         read.map_err(|_| unavailable(&connection.tier, "it does not return what was stored"))?;
 
-        self.spaces.with(space, |state| state.lost.remove(&chunk));
+        self.have_checked(space, chunk).await;
         Ok(())
     }
 

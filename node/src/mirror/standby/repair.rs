@@ -211,8 +211,10 @@ impl<'a> Repairer<'a> {
         let ReferencedChunk { chunk, pg, len } = lost;
         let data = match fetch_each(source, level, group, space, &[(chunk, len)]).await?.pop() {
             Some(Fetched::Data(data)) => data,
-            Some(Fetched::Lost(_)) => return Ok(Repaired::LostAtSource),
-            Some(Fetched::Archived(_)) => return Ok(Repaired::ArchivedAtSource),
+            Some(Fetched::Lost(_)) => return self.leave_lost(space, medium, chunk, Repaired::LostAtSource).await,
+            Some(Fetched::Archived(_)) => {
+                return self.leave_lost(space, medium, chunk, Repaired::ArchivedAtSource).await;
+            }
             Some(Fetched::Unavailable(why)) => {
                 return Err(Refusal::Unknown { why: format!("at the source, {why}") });
             }
@@ -226,6 +228,20 @@ impl<'a> Repairer<'a> {
             self.census.note_repaired(ChunkKey { pg, space, chunk });
         }
         Ok(Repaired::All)
+    }
+
+    /// The status must show the loss after a failover too. That of an object was recorded when it was found.
+    async fn leave_lost(
+        &self,
+        space: SpaceId,
+        medium: Medium,
+        chunk: ChunkId,
+        why: Repaired,
+    ) -> Result<Repaired, Refusal> {
+        if medium == Medium::Replicas {
+            self.mirrors.copier.storage.note_lost_replicas(space, chunk).await?;
+        }
+        Ok(why)
     }
 }
 

@@ -80,6 +80,7 @@ code_enum!(StorageAsk {
     16 => WasRemoved { volume },
     17 => FormerName { site },
     18 => LossMarks { volume },
+    19 => Suspect { space, chunk, is_object },
     40 => RetryMirror { volume },
     41 => RetrySubscription { site },
 });

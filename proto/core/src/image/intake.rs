@@ -176,6 +176,14 @@ pub fn mode(view: &dyn View) -> Result<Mode, ViewError> {
     Ok(Intake::read(view)?.map_or(Mode::Open, |intake| intake.mode()))
 }
 
+/// Whether the group takes part in an import. It is not frozen while it receives its first image.
+///
+/// # Errors
+/// The store failed.
+pub fn is_importing(view: &dyn View) -> Result<bool, ViewError> {
+    Ok(Intake::read(view)?.is_some_and(|intake| intake.stage != Stage::Ended))
+}
+
 /// Whether the group is read-only, but its records are its own.
 ///
 /// # Errors
@@ -298,7 +306,7 @@ pub(crate) fn intercept(
                 .into(),
         },
         Command::Step(Step::Image(_) | Step::ForgetFreed { .. } | Step::RemoveSessions { .. } | Step::RewindClock)
-        | Command::Step(Step::IndexNames)
+        | Command::Step(Step::IndexNames | Step::NoteLoss(_))
         | Command::OpenSession { .. }
         | Command::OwnSession { .. }
         | Command::EndSession { .. }

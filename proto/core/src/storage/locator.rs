@@ -189,6 +189,15 @@ pub fn list(view: &dyn View, space: SpaceId, after: Option<ChunkId>, limit: usiz
     Ok(found)
 }
 
+/// The locator of one chunk, as [`list`] gives it.
+///
+/// # Errors
+/// The store failed.
+pub fn listed(view: &dyn View, space: SpaceId, chunk: ChunkId) -> Result<Option<Listed>, ViewError> {
+    let with_state = |locator| Ok(Listed { chunk, locator, state: chunk_state(view, space, chunk)? });
+    get(view, space, chunk)?.map(with_state).transpose()
+}
+
 /// The spaces that have locators.
 ///
 /// # Errors

@@ -10,7 +10,7 @@ use crate::namespace::records::{self, damaged};
 use crate::view::{Overlay, View, ViewError};
 
 /// The most chunks that a [`Loss`] lists.
-pub const MAX_CHUNKS: usize = 1024;
+pub const MAX_CHUNKS: usize = 10_000;
 
 /// Referenced chunks of one space that cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +42,15 @@ pub fn all(view: &dyn View) -> Result<Vec<Loss>, ViewError> {
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(found)
+}
+
+/// The recorded chunks of one of those.
+///
+/// # Errors
+/// The store failed.
+pub fn chunks(view: &dyn View, space: SpaceId, is_in_tier: bool) -> Result<Vec<ChunkId>, ViewError> {
+    let loss: Option<Loss> = records::get(view, &keys::loss(space, is_in_tier))?;
+    Ok(loss.map(|loss| loss.chunks).unwrap_or_default())
 }
 
 pub(crate) fn note(out: &mut Overlay<'_>, loss: &Loss) -> Outcome {

@@ -59,6 +59,9 @@ pub enum StorageAsk {
     FormerName { site: SiteId },
     /// To the system group, from feature level 12. The reply is `LossMarks`, without the promotion.
     LossMarks { volume: VolumeId },
+    /// From feature level 12: a chunk's object may be lost or mended, so it is checked and the result is
+    /// [recorded](super::losses). Lost replicas are recorded as they are reported. The reply is `Done`.
+    Suspect { space: SpaceId, chunk: ChunkId, is_object: bool },
 }
 
 /// The reply to a [`StorageAsk`].

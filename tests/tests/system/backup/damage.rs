@@ -38,13 +38,21 @@ fn a_flipped_bit_costs_a_restore_one_file_and_another_repository_heals_it() {
     assert_eq!(shell.run("ls out/v/d | wc -l"), "2");
     shell.fails("weft backup get $REPO latest /v/d again", "--skip-damaged");
 
-    let new = cluster.start_beside();
+    let mut new = cluster.start_beside();
     let there = with_repository(new.shell(), cluster.directory()).with("OLD", &shell.directory);
     let refusal = exits(&there, 1, "weft backup restore $REPO");
     assert!(refusal.contains("--skip-damaged") && damaged(&refusal) == [lost], "{refusal}");
     assert_eq!(damaged(&exits(&there, 3, "weft backup restore $REPO --skip-damaged")), [lost]);
 
-    wait_for("the status to show the loss", || has_problem(&new, "chunks_lost"));
+    // Without an earlier attempt, more time passes between the arrival of the loss and that of the records.
+    let direct = cluster.start_beside();
+    exits(&with_repository(direct.shell(), cluster.directory()), 3, "weft backup restore $REPO --skip-damaged");
+    assert!(has_problem(&direct, "chunks_lost"));
+
+    new.nodes[0].stop();
+    new.nodes[0].start();
+    there.run("weft mkdir /after");
+    assert!(has_problem(&new, "chunks_lost"), "the restore has recorded the loss");
     there.fails(&format!("weft cat /{lost}"), "is lost");
     assert_eq!(damaged(&exits(&there, 3, "weft backup create $REPO")), [lost]);
     wait_for("the warning", || has_problem(&new, "backup_incomplete"));
@@ -53,6 +61,42 @@ fn a_flipped_bit_costs_a_restore_one_file_and_another_repository_heals_it() {
     there.run("weft backup heal $OLD/other; weft fsck --deep; weft get -rq /v/d d; diff -r d $OLD/d");
     there.run("weft backup create $REPO; weft backup prune $REPO --keep-last 1; weft backup verify $REPO --deep");
     wait_for("the warning to end", || !has_problem(&new, "backup_incomplete"));
+}
+
+#[test]
+fn a_prune_reads_what_it_will_rewrite_before_it_removes_an_intact_backup() {
+    let cluster = Cluster::start_on(&[None], QUICK_GC);
+    let shell = with_repository(cluster.shell(), cluster.directory());
+    shell.run(
+        "for f in a x y; do head -c 300000 /dev/urandom >$f; done; weft volume create v; weft backup init $REPO
+        weft put a /v/; weft backup create $REPO; ls $REPO/backups >first; ls $REPO/packs >old
+        weft put x y /v/; weft backup create $REPO; weft rm /v/x; ls $REPO/packs | grep -vFf old >shared",
+    );
+    let back_up = || shell.json("weft backup create $REPO --json")["bytes"].as_u64().unwrap();
+    wait_for("a backup without the file", || back_up() < 700_000);
+
+    shell.run(
+        "for at in 150000 450000; do printf xxxx | dd of=$REPO/packs/$(cat shared) bs=1 seek=$at conv=notrunc; done
+        weft backup prune $REPO --keep-last 1; weft backup get $REPO $(cat first) /v/a out; cmp a out/a",
+    );
+}
+
+#[test]
+fn an_object_that_a_read_has_found_damaged_is_healed_after_a_restart() {
+    let mut cluster = Cluster::start(1);
+    let shell = with_repository(cluster.shell(), cluster.directory());
+    shell.run(&format!(
+        "seq 100000 >f; weft volume create v; weft put f /v/; weft backup init $REPO; weft backup create $REPO
+        weft tier create cold store --key-file key --cache-size 0; weft volume tier v cold --after 0 --wait
+        {FLIP} $(find store -type f -name '*-*-*-*')"
+    ));
+    shell.fails("weft cat /v/f", "is damaged");
+    assert!(has_problem(&cluster, "tier_objects_lost"));
+
+    cluster.nodes[0].stop();
+    cluster.nodes[0].start();
+    shell.run("weft backup heal $REPO; weft cat /v/f | cmp - f");
+    assert!(!has_problem(&cluster, "tier_objects_lost"));
 }
 
 #[test]
