@@ -39,8 +39,12 @@ impl Upload<'_> {
         headers: &HeaderMap,
     ) -> S3Result<(Attr, Checksums)> {
         let condition = Precondition::of(headers)?;
-        let parts = stream::iter(select(listed, self.parts().await?)?).map(|stored| self.part(stored));
-        let mut parts: Vec<Part> = parts.buffered(CONCURRENCY).try_collect().await?;
+        let read_parts = async {
+            let parts = stream::iter(select(listed, self.parts().await?)?).map(|stored| self.part(stored));
+            parts.buffered(CONCURRENCY).try_collect::<Vec<Part>>().await
+        };
+        let (parts, target) = tokio::join!(read_parts, self.bucket.new_file(&self.key));
+        let mut parts = parts?;
 
         let sizes: Vec<u64> = parts.iter().map(|part| part.stored.attr.size).collect();
         let size: u64 = sizes.iter().sum();
@@ -57,7 +61,7 @@ impl Upload<'_> {
         self.verify_object(headers, &mut parts, &mut metadata).await?;
 
         let parts: Vec<Stored> = parts.into_iter().map(|part| part.stored).collect();
-        let target = self.bucket.new_file(&self.key).await?;
+        let target = target?;
         let source = Unnamed::File(target.clone()).source(metadata.for_file(Some(combined_digest(&parts))));
         if !self.share_parts(&parts, &target).await? {
             self.bucket.check(&self.key, &condition).await?;

@@ -9,7 +9,10 @@ use s3s::{S3Result, s3_error};
 use serde::{Deserialize, Serialize};
 use weft_client::env::{Clock, SystemClock};
 use weft_client::fs::{self, Fs};
-use weft_client::{Attr, Digest, Error, Expect, Kind, Name, Refusal, Resolved, SetAttr, SetTime, Timestamp};
+use weft_client::{
+    Attr, Digest, Error, Expect, FileMetadata, Kind, Name, Refusal, Resolved, SetAttr, SetTime, Timestamp,
+};
+use weft_core::limits::MAX_INLINE;
 
 use crate::bucket::{self, Bucket};
 use crate::checksum::{Checksums, Declared};
@@ -79,11 +82,18 @@ impl Bucket {
         // Ids sort by age.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let id = format!("{:016x}{:016x}", now.as_nanos() as u64, rand::random::<u64>());
-        self.fs.create_dir_with(path_of(&id), 0o700).await.s3()?;
-
         let description = Description { key: key.path.clone(), tags: metadata.tags.clone(), metadata, checksum };
         let description = serde_json::to_vec(&description).expect("the keys are strings");
-        self.fs.write(format!("{}/{DESCRIPTION}", path_of(&id)), description).await.s3()?;
+        self.fs.create_dir_with(path_of(&id), 0o700).await.s3()?;
+
+        // A small file takes one log entry this way, instead of three.
+        if description.len() <= MAX_INLINE as usize {
+            let dir = self.fs.locate(path_of(&id)).await.s3()?;
+            let source = Unnamed::Inline(description.into()).source(FileMetadata::default());
+            self.switch(&dir, &Key::parse(DESCRIPTION)?, Expect::Any, source).await.s3()?;
+        } else {
+            self.fs.write(format!("{}/{DESCRIPTION}", path_of(&id)), description).await.s3()?;
+        }
         Ok(id)
     }
 
@@ -96,10 +106,13 @@ impl Bucket {
     }
 
     pub(crate) async fn upload<'a>(&'a self, key: &str, id: &'a str) -> S3Result<Upload<'a>> {
-        let description = if is_id(id) { self.description(id).await? } else { None };
+        if !is_id(id) {
+            return Err(s3_error!(NoSuchUpload));
+        }
+        let (description, dir) = tokio::join!(self.description(id), self.fs.locate(path_of(id)));
         let description =
-            description.filter(|description| description.key == key).ok_or_else(|| s3_error!(NoSuchUpload))?;
-        let dir = self.fs.locate(path_of(id)).await.found()?.ok_or_else(|| s3_error!(NoSuchUpload))?;
+            description?.filter(|description| description.key == key).ok_or_else(|| s3_error!(NoSuchUpload))?;
+        let dir = dir.found()?.ok_or_else(|| s3_error!(NoSuchUpload))?;
 
         let metadata = Metadata { tags: description.tags, ..description.metadata };
         Ok(Upload { bucket: self, id, dir, key: Key::parse(key)?, metadata, declared: description.checksum })
