@@ -4,7 +4,7 @@ import json
 
 import pytest
 import requests
-from conftest import Gateway, new_key, unique, wait_until
+from conftest import Gateway, Server, new_key, unique, wait_until
 from lake import Lake, create, failure, numbers, rows
 from pyiceberg import exceptions
 from pyiceberg.types import StringType
@@ -241,6 +241,81 @@ def test_access_is_not_set_on_another_directory_than_the_table_of_that_name(lake
     lake.weft("policy", "create", f"{name}-closed", "--read", f"u:{colleague}", "--write", f"u:{colleague}")
     lake.weft("policy", "attach", f"{name}-closed", f"{directory}/.")
     assert "another directory" in failure(*changes[0], f"/{name}/sales/orders"), "the table cannot be read"
+
+
+def closed_to_colleagues(lake, name):
+    """A strict policy, and a check whether it holds for a path."""
+    lake.weft("policy", "create", name, "--read", "u:admin", "--write", "u:admin", "--strict")
+
+    def holds(path):
+        rules = json.loads(lake.weft("access", "explain", f"{path}/.", "--json"))["rules"]
+        return any(rule["policy"] == name for rule in rules)
+
+    return holds
+
+
+def test_a_namespace_governs_the_tables_that_were_renamed_into_it(lake, tmp_path):
+    colleague, _ = user(lake, tmp_path, 2006)
+    name, catalog = lake.warehouse()
+    is_governed = closed_to_colleagues(lake, name)
+    for namespace in ("staging", "sales.eu", "open"):
+        catalog.create_namespace(namespace)
+    create(catalog, 1, name="staging.pay")
+    catalog.rename_table("staging.pay", "sales.eu.pay")
+
+    shared = json.loads(lake.weft("share", f"/{name}/sales", "--with", f"u:{colleague}", "--json"))
+    assert "staging/pay" in str(shared["warnings"])
+    lake.weft("policy", "attach", name, f"/{name}/sales")
+    assert is_governed(f"/{name}/staging/pay") and not is_governed(f"/{name}/staging")
+
+    catalog.rename_table("sales.eu.pay", "open.pay")
+    (tmp_path / "f").write_text("f")
+    lake.weft("model", "publish", tmp_path / "f", f"/{name}/model", "--input", f"/{name}/open")
+    assert is_governed(f"/{name}/model/1")
+
+
+@pytest.mark.parametrize("swap_comes_first", [False, True])
+def test_a_name_keeps_its_policy_through_a_promotion(lake, swap_comes_first):
+    name, catalog = lake.warehouse()
+    is_governed = closed_to_colleagues(lake, name)
+    create(catalog, 1)
+    lake.weft("snapshot", "create", f"{name}@then")
+    lake.weft("volume", "clone", f"{name}@then", f"{name}-clone")
+
+    swapped = catalog if swap_comes_first else lake.catalog(f"{name}-clone")
+    create(swapped, 2, name="sales.rebuilt")
+    swapped.rename_table("sales.orders", "sales.old")
+    swapped.rename_table("sales.rebuilt", "sales.orders")
+
+    def directory():
+        return catalog.load_table("sales.orders").location().removeprefix("s3:/")
+
+    before = directory()
+    lake.weft("policy", "attach", name, f"{before}/.")
+    lake.weft("volume", "promote", f"{name}-clone")
+    assert directory() != before and is_governed(directory())
+
+
+def test_a_run_inherits_from_the_table_that_its_input_names(lake, tmp_path):
+    _, key = user(lake, tmp_path, 2007)
+    name, catalog = lake.warehouse()
+    closed_to_colleagues(lake, name)
+    create(catalog, 1)
+    catalog.rename_table("sales.orders", "sales.old")
+    lake.weft("policy", "attach", name, create(catalog, 2).location().removeprefix("s3:/"))
+
+    def mlflow(key):
+        return Server(lake.uri.replace("/iceberg", "/mlflow"), (key["access_key"], key["secret_key"]))
+
+    own = mlflow(lake.key)
+    experiment = own.request("POST", "experiments/create", json={"name": name}).json()
+    run = {"run_id": own.request("POST", "runs/create", json=experiment).json()["run"]["info"]["run_id"]}
+    assert mlflow(key).request("GET", "runs/get", params=run).ok
+
+    source = json.dumps({"uri": f"weft:/{name}/sales/orders"})
+    dataset = {"name": "d", "digest": "1", "source_type": "local", "source": source}
+    own.request("POST", "runs/log-inputs", json=run | {"datasets": [{"dataset": dataset}]}).raise_for_status()
+    assert not mlflow(key).request("GET", "runs/get", params=run).ok
 
 
 def test_a_read_after_a_promotion_keeps_the_owner(lake, tmp_path):

@@ -129,7 +129,10 @@ def test_a_namespace_is_published_with_the_tables_that_it_has(lake):
     catalog.rename_table("sales.moved", "attic.moved")
     catalog.drop_table("sales.dropped")
 
-    assert len(publish(f"weft:/{name}/sales", f"/{name}/all")["warnings"]) == 2
+    catalog.create_table_transaction("sales.uncommitted", rows().schema).append(rows(9))
+
+    assert len(publish(f"weft:/{name}/sales", f"/{name}/all")["warnings"]) == 3
+    assert "/all/1/uncommitted" not in lake.files(name)
     assert not publish(f"weft:/{name}/all@1", f"/{name}/again")["warnings"]
     found = {table[1]: numbers(catalog.load_table(table)) for table in catalog.list_tables("@latest")}
     assert found == {f"{at}/{t}": [n] for at in ("all", "again") for t, n in (("orders", 0), ("_spark_metadata", 3))}
@@ -251,6 +254,15 @@ def test_s3_deletes_only_the_old_files_that_a_table_does_not_need(lake):
     assert numbers(catalog.load_table("sales.orders")) == [1] and "orphan" not in lake.files(name)
 
     table.transaction().set_properties(uncached="true").commit_transaction()
+    manifest = next(directory.glob("metadata/*-m0.avro"))
+    manifest.rename(directory / "aside")
+    sweep()
+    (directory / "aside").rename(manifest)
+    sweep()
+    assert numbers(catalog.load_table("sales.orders")) == [1], "a missing manifest may name any file"
+
+    files.append(MOUNT / table.metadata_location.removeprefix("s3://"))
+    table.transaction().set_properties(uncached="again").commit_transaction()
     files.append(MOUNT / table.metadata_location.removeprefix("s3://"))
     with table.io.new_output(table.metadata_location).create(overwrite=True) as file:
         file.write(b"damaged")

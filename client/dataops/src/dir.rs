@@ -292,6 +292,11 @@ impl Dir {
         self.queue().lock_owned().await
     }
 
+    /// As [`Dir::turn`], if that needs no waiting.
+    pub(crate) fn try_turn(&self) -> Option<OwnedMutexGuard<()>> {
+        self.queue().try_lock_owned().ok()
+    }
+
     fn queue(&self) -> Arc<Mutex<()>> {
         let key = (self.attr.volume, self.attr.ino);
         let mut queues = QUEUES.lock();

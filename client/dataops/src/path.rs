@@ -36,6 +36,15 @@ pub(crate) fn split(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
 
+/// Whether a path is `dir`, or below it.
+pub(crate) fn is_within(path: &str, dir: &str) -> bool {
+    path.strip_prefix(dir.trim_end_matches('/')).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+pub(crate) fn overlap(a: &str, b: &str) -> bool {
+    is_within(a, b) || is_within(b, a)
+}
+
 /// For a path that begins at the root of its volume.
 pub(crate) fn without_snapshot(path: &str) -> &str {
     path.strip_prefix("/.snapshot/").and_then(|rest| Some(&rest[rest.find('/')?..])).unwrap_or(path)

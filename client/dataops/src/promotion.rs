@@ -78,6 +78,9 @@ async fn complete(fs: &Fs, promotion: Promotion, mut notes: Vec<String>) -> Resu
     let unshared = Box::pin(keep_unshared(fs, &promotion)).await;
     notes.extend(noted(&promotion, unshared, "shares that were removed may be back: check them with `weft share`")?);
 
+    let governed = Box::pin(keep_tables_governed(fs, &promotion.volume)).await;
+    notes.extend(noted(&promotion, governed, "warning: renamed Iceberg tables may lack their policies")?);
+
     let refreshed = refresh_catalog(fs, &promotion.volume).await;
     notes.extend(noted(&promotion, refreshed, "the catalog may be out of date")?);
 
@@ -100,6 +103,11 @@ async fn keep_unshared(fs: &Fs, promotion: &Promotion) -> Result<Vec<String>> {
         has_lost_shares |= promotion.volume.keep_unshared(&former).await?;
     }
     Ok(if has_lost_shares { vec![SHARES_LOST.into()] } else { Vec::new() })
+}
+
+async fn keep_tables_governed(fs: &Fs, volume: &Volume) -> Result<Vec<String>> {
+    let Some(former) = replaced_by(fs.client(), volume).await? else { return Ok(Vec::new()) };
+    crate::iceberg::promotion::keep_governed(fs, volume, &former).await
 }
 
 async fn moved_aliases(fs: &Fs, volume: &Volume) -> Result<Vec<String>> {

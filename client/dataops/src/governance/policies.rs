@@ -13,6 +13,7 @@ use super::inheritance::{InputPolicies, of_run};
 use super::strict::Orphans;
 use super::{governance, inspect, inspect_all, now_s};
 use crate::error::{At, Error, Result, optional};
+use crate::iceberg::outlying;
 use crate::locate::{Outage, Route, find_paths};
 use crate::path;
 use crate::tracking::inheritance::{cover, logged_models_at};
@@ -158,6 +159,7 @@ pub async fn delete_with(fs: &Fs, name: &str, force: bool) -> Result<()> {
 }
 
 /// Attaches a policy to a directory, and guards its volume. Returns warnings about what it does not cover.
+/// Iceberg tables that were renamed into it from elsewhere get the policy on their own directories.
 /// A strict policy also [covers](super::strict::cover) the data that has been derived from there.
 pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
     Box::pin(attach_with(fs, name, path, Orphans::Fail)).await
@@ -173,7 +175,8 @@ pub async fn attach_with(fs: &Fs, name: &str, path: &str, orphans: Orphans) -> R
     // Afterwards the caller may not be allowed to look.
     let mut warnings = uncovered(fs, &path, (!is_strict).then_some(name))
         .await
-        .unwrap_or_else(|error| vec![format!("hard links were not checked: {error}")]);
+        .unwrap_or_else(|error| vec![format!("hard links and renamed Iceberg tables may not be covered: {error}")]);
+    warnings.extend(Box::pin(cover_tables(fs, name, &path)).await?);
     let models = logged_models_at(fs, &path).await;
     if !is_strict && may_hold_runs(fs, &path).await {
         warnings.push(format!(
@@ -185,6 +188,23 @@ pub async fn attach_with(fs: &Fs, name: &str, path: &str, orphans: Orphans) -> R
     let of_models = cover_models(fs, name, &path, models).await;
     let covered = super::strict::after_attaching(fs, name, orphans).await?;
     Ok([warnings, of_models?, covered].concat())
+}
+
+/// Attaches a policy to the [`outlying`] tables of a directory. This comes first, so that a failure can be repeated.
+async fn cover_tables(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
+    let tables = match outlying::find(fs, path).await {
+        // The search for hard links has met the same.
+        Err(error) if error.is_denied() => return Ok(Vec::new()),
+        found => found?,
+    };
+
+    let mut notes = Vec::new();
+    for (table, dir) in tables {
+        let found = fs.locate(&dir).await?;
+        found.volume.set_policy(found.found.ino, name, true).await.at(&dir)?;
+        notes.push(format!("the table {table} has its files in {dir}, so the policy is attached there too"));
+    }
+    Ok(notes)
 }
 
 /// Whether a path is in a run or logged model, or is a directory above runs. A failed lookup cannot rule that out.

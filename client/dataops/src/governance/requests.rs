@@ -94,6 +94,7 @@ pub async fn denying_policies(fs: &Fs, path: &str) -> Result<Vec<String>> {
 
 /// Asks to read a path or `PATH@VERSION`. Makes one request for each policy that denies it, and at least one.
 pub async fn create(fs: &Fs, path: &str, reason: &str, duration: Duration) -> Result<Vec<Request>> {
+    crate::iceberg::paths::check_is_directory(fs, path).await?;
     let path = path::normalize(path)?;
     let known = governance(fs).await?;
     let caller = access::caller(&known)?;

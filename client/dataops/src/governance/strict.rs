@@ -245,7 +245,7 @@ fn restrict_derived<'a>(
 }
 
 /// Covers what exists, if the policy is strict. Returns a warning for each directory that now inherits it.
-pub(super) async fn after_attaching(fs: &Fs, name: &str, orphans: Orphans) -> Result<Vec<String>> {
+pub(crate) async fn after_attaching(fs: &Fs, name: &str, orphans: Orphans) -> Result<Vec<String>> {
     if !is_strict(fs, name).await? {
         return Ok(Vec::new());
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::error::{Error, Result, invalid};
 use super::files::Files;
-use super::format::{Commit, Location, Metadata};
+use super::format::{Commit, Location};
 use super::namespaces::Found;
 use super::table::{Listing, Loaded, Next, is_in_place, now_ms};
 use super::{TableName, Warehouse, references, releases};
@@ -18,15 +18,23 @@ impl Warehouse {
     pub async fn commit(&self, name: &TableName, commit: Commit) -> Result<Loaded> {
         releases::check_writable(&name.namespace)?;
         let commit = Arc::new(commit);
-        let dir = match self.find(name).await {
+        let found = match self.find(name).await {
             Err(Error::NoTable(_)) if commit.creates() => return Box::pin(self.commit_creation(name, &commit)).await,
-            found => found?.1.dir,
+            found => found?.1,
         };
 
-        let _turn = dir.turn().await;
+        // A commit that has had to wait starts from what the others have left.
+        let (_turn, mut current) = match found.dir.try_turn() {
+            Some(turn) => (turn, Some(found)),
+            None => (found.dir.turn().await, None),
+        };
         let mut are_files_checked = false;
         for _ in 0..MAX_ATTEMPTS {
-            if let Some(loaded) = Box::pin(self.try_commit(name, &commit, &mut are_files_checked)).await? {
+            let found = match current.take() {
+                Some(found) => found,
+                None => self.find(name).await?.1,
+            };
+            if let Some(loaded) = Box::pin(self.try_commit(name, found, &commit, &mut are_files_checked)).await? {
                 return Ok(loaded);
             }
         }
@@ -36,10 +44,11 @@ impl Warehouse {
     async fn try_commit(
         &self,
         name: &TableName,
+        found: Found,
         commit: &Arc<Commit>,
         are_files_checked: &mut bool,
     ) -> Result<Option<Loaded>> {
-        let (_, Found { dir, pointer, revision, .. }) = self.find(name).await?;
+        let Found { dir, pointer, revision, .. } = found;
         let files = self.files(&dir);
         let (base, share) = match files.metadata(&pointer.metadata).await {
             Err(error) if error.is_gone() && self.find(name).await?.1.pointer != pointer => return Ok(None),
@@ -62,7 +71,7 @@ impl Warehouse {
             return Loaded::new(Some(url), base).await.map(Some);
         }
         if !std::mem::replace(are_files_checked, true) {
-            check_files(&files, &table, commit).await?;
+            check_files(&files, commit).await?;
         }
 
         let mut dropped = table.succeed(&base, url, now_ms());
@@ -81,8 +90,8 @@ impl Warehouse {
     }
 }
 
-pub(super) async fn check_files(files: &Files, table: &Metadata, commit: &Commit) -> Result<()> {
-    let location = Location::new(&table.location);
+pub(super) async fn check_files(files: &Files, commit: &Commit) -> Result<()> {
+    let location = Location::new(&files.shown);
     let added: Vec<_> = commit.added_snapshots().collect();
     for snapshot in added {
         match Box::pin(references::check_added(files, &location, snapshot)).await {

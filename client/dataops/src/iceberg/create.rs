@@ -21,6 +21,9 @@ use crate::random;
 /// The keys of a view hold a location twice, and have at most 1,024 bytes.
 const MAX_LOCATION_BYTES: usize = 320;
 
+/// On a directory that was empty when the table with this UUID was staged in it. Trino wants no file there.
+pub(crate) const STAGED_XATTR: &str = "user.weft.staged-table";
+
 /// A table that is about to get a name.
 struct Candidate {
     dir: Dir,
@@ -64,7 +67,7 @@ impl Warehouse {
             let namespace = self.namespace_for(name).await?;
             let metadata = commit.apply(None, now_ms())?;
             let dir = self.make_table_dir(&self.path_in(&namespace, &metadata.location)?).await?;
-            check_files(&self.files(&dir), &metadata, commit).await?;
+            check_files(&self.files(&dir), commit).await?;
 
             let staged_for = dir.volume.get_xattr(dir.fs.cred(), dir.attr.ino, staged_xattr()).await;
             let owns_directory = dir.attr.size == 0 || staged_for.is_ok_and(|uuid| uuid == metadata.table_uuid);
@@ -250,7 +253,6 @@ async fn clear(dir: &Dir) -> crate::Result<bool> {
     Ok(true)
 }
 
-/// On a directory that was empty when the table with this UUID was staged in it. Trino wants no file there.
 fn staged_xattr() -> XattrName {
-    XattrName::parse(b"user.weft.staged-table".to_vec()).expect("it is a valid name")
+    XattrName::parse(STAGED_XATTR).expect("it is a valid name")
 }

@@ -70,7 +70,7 @@ impl Warehouse {
         }
 
         let location = Location::new(&table.location);
-        let References { live, mut removed } = References::of(&files, &table).await?;
+        let References { live, mut removed, .. } = References::of(&files, &table).await?;
         removed.extend(live.into_keys());
         removed.extend(table.statistics_files().chain(table.earlier_files()).filter_map(|url| location.file(url).ok()));
         removed.insert(found.pointer.metadata.clone());

@@ -1,9 +1,11 @@
 //! Reads a table's files, within limits on the memory of all requests together.
 
+use std::path::PathBuf;
+
 use bytes::{Bytes, BytesMut};
 use tokio::sync::{Semaphore, SemaphorePermit};
-use weft_client::Kind;
 use weft_client::fs::Fs;
+use weft_client::{File, Kind, Resolved};
 
 use super::format::{MAX_METADATA_BYTES, Metadata, Parsed};
 use super::pointer::{POINTER, Pointer};
@@ -59,11 +61,11 @@ impl Files {
     }
 
     pub(crate) async fn metadata(&self, path: &str) -> Result<(Metadata, Share)> {
-        let size = self.checked_size(path, MAX_METADATA_BYTES).await?;
+        let file = self.open(path, MAX_METADATA_BYTES).await?;
         // A compressed file may expand to the limit.
-        let weight = if path.contains(".gz") { MAX_METADATA_BYTES } else { size };
+        let weight = if path.contains(".gz") { MAX_METADATA_BYTES } else { file.size };
         let share = METADATA.acquire_many(weight as u32).await.expect("it is never closed");
-        Ok((self.decode_sized(path, size, |bytes| Metadata::decode(&bytes)).await?, share))
+        Ok((self.decode_opened(path, file, |bytes| Metadata::decode(&bytes)).await?, share))
     }
 
     /// Reads a whole file, and decodes it on a thread of its own.
@@ -72,17 +74,17 @@ impl Files {
         path: &str,
         decode: impl FnOnce(Bytes) -> Parsed<T> + Send + 'static,
     ) -> Result<T> {
-        self.decode_sized(path, self.checked_size(path, MAX_FILE_BYTES).await?, decode).await
+        self.decode_opened(path, self.open(path, MAX_FILE_BYTES).await?, decode).await
     }
 
-    async fn decode_sized<T: Send + 'static>(
+    async fn decode_opened<T: Send + 'static>(
         &self,
         path: &str,
-        size: u64,
+        file: Opened,
         decode: impl FnOnce(Bytes) -> Parsed<T> + Send + 'static,
     ) -> Result<T> {
-        let share = DECODED.acquire_many(size.max(MIN_SHARE_BYTES) as u32).await.expect("it is never closed");
-        let bytes = Box::pin(self.read(path, size as usize)).await?;
+        let share = DECODED.acquire_many(file.size.max(MIN_SHARE_BYTES) as u32).await.expect("it is never closed");
+        let bytes = Box::pin(file.read()).await?;
 
         let decoded = on_large_stack(move || {
             let _share = share;
@@ -91,29 +93,54 @@ impl Files {
         decoded.await.map_err(|why| Error::Corrupt(format!("{}: {why}", join(&self.shown, path))))
     }
 
-    async fn checked_size(&self, path: &str, limit: u64) -> Result<u64> {
+    async fn open(&self, path: &str, limit: u64) -> Result<Opened> {
         let shown = || join(&self.shown, path);
-        match self.size(path).await? {
+        let opened = match &self.root {
+            Source::Local(root) => {
+                self.size(path).await?.map(|size| Opened { size, path: root.join(path), file: None })
+            }
+            Source::Cluster(root) => Box::pin(Opened::in_cluster(&self.fs, join(root, path))).await?,
+        };
+        match opened {
             None => Err(Error::NotFound(format!("{} is missing", shown()))),
-            Some(size) if size > limit => Err(Error::Invalid(format!("{} exceeds {} MiB", shown(), limit >> 20))),
-            Some(size) => Ok(size),
+            Some(file) if file.size > limit => Err(Error::Invalid(format!("{} exceeds {} MiB", shown(), limit >> 20))),
+            Some(file) => Ok(file),
+        }
+    }
+}
+
+/// A regular file whose size is known.
+struct Opened {
+    size: u64,
+    path: PathBuf,
+    /// `None` on this machine.
+    file: Option<File>,
+}
+
+impl Opened {
+    async fn in_cluster(fs: &Fs, path: String) -> Result<Option<Opened>> {
+        loop {
+            let Resolved { volume, found } = match fs.locate(&path).await.map_err(Error::from) {
+                Ok(located) if located.found.kind == Kind::File => located,
+                Err(error) if !error.is_absent() => return Err(error),
+                _ => return Ok(None),
+            };
+
+            // A pointer that has been replaced may be reclaimed between the two requests.
+            if let Some(file) = optional(volume.open(fs.cred(), found.ino, true, false).await.at(&path))? {
+                return Ok(Some(Opened { size: found.size, path: path.into(), file: Some(file) }));
+            }
         }
     }
 
-    async fn read(&self, path: &str, size: usize) -> Result<Bytes> {
-        let root = match &self.root {
-            Source::Local(root) => return Ok(tokio::fs::read(root.join(path)).await.at(root.join(path))?.into()),
-            Source::Cluster(root) => root,
-        };
+    async fn read(self) -> Result<Bytes> {
+        let Some(file) = &self.file else { return Ok(tokio::fs::read(&self.path).await.at(&self.path)?.into()) };
 
-        // The pointer may have been replaced by a longer one since its size was taken.
-        let limit = size + PIECE_BYTES;
-        let mut file = self.fs.open(join(root, path)).await?;
-        let mut bytes = BytesMut::with_capacity(size);
+        let mut bytes = BytesMut::with_capacity(self.size as usize);
         loop {
-            let piece = file.read_at(bytes.len() as u64, PIECE_BYTES).await?;
+            let piece = file.read_at(bytes.len() as u64, PIECE_BYTES).await.at(&self.path)?;
             bytes.extend_from_slice(&piece);
-            if piece.len() < PIECE_BYTES || bytes.len() >= limit {
+            if piece.len() < PIECE_BYTES || bytes.len() as u64 >= self.size {
                 return Ok(bytes.freeze());
             }
         }

@@ -107,7 +107,11 @@ async fn needed(
     let (table, _share) = files.metadata(&pointer.metadata).await?;
     let location = Location::new(&table.location);
     let statistics = table.statistics_files().filter_map(|url| location.file(url).ok());
-    let paths = References::of(&files, &table).await?.live.into_keys().chain(statistics);
+    let References { live, missing, .. } = References::of(&files, &table).await?;
+    if let Some(path) = missing {
+        return Err(crate::Error::NotFound(format!("{} is missing", join(&files.shown, path))));
+    }
+    let paths = live.into_keys().chain(statistics);
 
     let hasher = RandomState::new();
     let hashes: HashSet<u64> = paths.chain([pointer.metadata.clone()]).map(|path| hasher.hash_one(path)).collect();

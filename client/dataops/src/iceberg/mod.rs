@@ -8,7 +8,7 @@
 //! - A table is created, changed, renamed and dropped by one compare-and-swap of its pointer.
 
 mod commit;
-mod create;
+pub(crate) mod create;
 mod drop;
 mod error;
 pub(crate) mod files;
@@ -17,9 +17,11 @@ pub(crate) mod format;
 mod in_use;
 pub(crate) mod names;
 pub(crate) mod namespaces;
+pub(crate) mod outlying;
 pub(crate) mod paths;
 pub(crate) mod pointer;
 mod policies;
+pub(crate) mod promotion;
 pub(crate) mod references;
 mod releases;
 mod rename;

@@ -9,7 +9,7 @@ use super::view::volume_root;
 use crate::dir::Dir;
 use crate::error::At;
 use crate::governance::inspect_all;
-use crate::path::join;
+use crate::path::{is_within, join, overlap};
 
 impl Warehouse {
     pub(super) async fn check_policies(&self, table: &Dir, namespace: &Namespace, name: &str) -> Result<()> {
@@ -61,12 +61,4 @@ impl Warehouse {
             |(path, policies): (String, _)| is_within(&path, bucket).then(|| (path[bucket.len()..].into(), policies));
         Ok(all.into_iter().filter_map(inside).collect())
     }
-}
-
-fn is_within(path: &str, dir: &str) -> bool {
-    path.strip_prefix(dir.trim_end_matches('/')).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-}
-
-fn overlap(a: &str, b: &str) -> bool {
-    is_within(a, b) || is_within(b, a)
 }

@@ -27,10 +27,12 @@ pub(crate) struct References {
     pub(crate) live: BTreeMap<String, Option<FileKind>>,
     /// Those that an entry records as removed.
     pub(super) removed: BTreeSet<String>,
+    /// A manifest list or a manifest that is missing. The files that only it names are not known.
+    pub(super) missing: Option<String>,
 }
 
 impl References {
-    /// Fails for a file outside the table. A manifest list or a manifest that is missing names nothing.
+    /// Fails for a file outside the table.
     pub(crate) async fn of(files: &Files, table: &Metadata) -> Result<References> {
         let location = &Location::new(&table.location);
         let mut found = References::default();
@@ -41,11 +43,15 @@ impl References {
         for kind in [FileKind::ManifestList, FileKind::Manifest] {
             let of_kind = found.live.iter().filter(|(_, its)| **its == Some(kind));
             let paths: Vec<String> = of_kind.map(|(path, _)| path.clone()).collect();
-            let reads =
-                stream::iter(paths).map(|path| async move { optional(read(files, location, kind, &path).await) });
+            let read = |path: String| async move {
+                Ok::<_, Error>((optional(read(files, location, kind, &path).await)?, path))
+            };
 
-            let mut reads = reads.buffer_unordered(CONCURRENT_READS);
-            while let Some(named) = reads.try_next().await? {
+            let mut reads = stream::iter(paths).map(read).buffer_unordered(CONCURRENT_READS);
+            while let Some((named, path)) = reads.try_next().await? {
+                if named.is_none() {
+                    found.missing = Some(path);
+                }
                 for Named { path, kind, state } in named.into_iter().flatten() {
                     if state == State::Deleted {
                         found.removed.insert(path);

@@ -98,7 +98,14 @@ impl Warehouse {
             Err(Error::NoNamespace(_)) => return Err(missing()),
             namespace => namespace?,
         };
-        let found = self.find_in(&namespace, &name.name).await?.ok_or_else(missing)?;
+        let found = match self.find_in(&namespace, &name.name).await {
+            Err(Error::Other(crate::Error::Corrupt(why))) => {
+                let remedy =
+                    "`weft rm` of that file drops the table, and its newest metadata file can be registered again";
+                return Err(crate::Error::Corrupt(format!("{why}: {remedy}")).into());
+            }
+            found => found?.ok_or_else(missing)?,
+        };
         Ok((namespace, found))
     }
 

@@ -121,6 +121,20 @@ impl Source {
         }
     }
 
+    pub(super) async fn has_xattr(&self, fs: &Fs, path: &str, name: &'static str) -> Result<bool> {
+        match self {
+            Source::Local(root) => {
+                let path = below(root, path);
+                blocking(move || Ok(rustix::fs::getxattr(&path, name, &mut [0u8; 0]).is_ok())).await
+            }
+            Source::Cluster(root) => {
+                let dir = fs.locate(join(root, path)).await?;
+                let names = dir.volume.list_xattr(fs.cred(), dir.found.ino).await.at(self.shown(path))?;
+                Ok(names.iter().any(|each| each == name.as_bytes()))
+            }
+        }
+    }
+
     /// A text file, however it was saved.
     pub(crate) async fn read_text(&self, fs: &Fs, path: &str) -> Result<String> {
         let invalid = |why: String| Error::Invalid(format!("{}: {why}", self.shown(path)));

@@ -48,6 +48,7 @@ impl Grant {
             warnings.push(format!("{name} now only reads {path}, although one of its groups may write there"));
         }
         warnings.extend(self.top.replacement_warning());
+        warnings.extend(crate::iceberg::outlying::warnings(fs, &path).await?);
         if self.top.manifest().is_some() {
             warnings
                 .push(format!("this shares only the files of {path}: `get` and `--input` need its whole path shared"));

@@ -27,6 +27,7 @@ pub async fn unshare(fs: &Fs, path: &str, with: &[Grantee]) -> Result<Report> {
 
 async fn remove(fs: &Fs, top: &Node, mut subjects: Vec<Subject>) -> Result<Report> {
     let path = top.shown();
+    let outlying = crate::iceberg::outlying::warnings(fs, &path).await?;
     let remaining = without(&top.inode.found, &subjects);
     let is_closed = remaining.access.mode() & 0o077 == 0;
     let is_top_changed = top.store_top(fs, &|seen: &Attr| without(seen, &subjects)).await?;
@@ -62,6 +63,7 @@ async fn remove(fs: &Fs, top: &Node, mut subjects: Vec<Subject>) -> Result<Repor
 
     let mut warnings = open_ways(fs, &path).await?;
     warnings.extend(top.replacement_warning());
+    warnings.extend(outlying);
     warnings.extend(kept.describe("access remains by other rights"));
     for volume in volumes.values() {
         warnings.extend(snapshot_warning(fs, volume).await?);

@@ -9,8 +9,9 @@ use super::suffixes::Match;
 use super::{Dataset, ModelId, Roots, RunId, Tracking};
 use crate::error::{Error, Result, visible};
 use crate::governance::inputs::Origins;
+use crate::iceberg::paths::{Meaning, NamePath};
 use crate::path::{components, join};
-use crate::release::{Ledger, Ref};
+use crate::release::{Ledger, Ref, Source};
 
 const ARTIFACTS_ROUTE: &str = "/api/2.0/mlflow-artifacts/artifacts/";
 /// The rest of such a URL is a path in the cluster.
@@ -92,6 +93,7 @@ impl Tracking {
 
             for Candidate { path, is_guess } in possible_paths(location, &self.roots) {
                 let length = components(&path).count();
+                let table = Box::pin(self.add_named_table(origins, &path)).await?;
                 match self.reach(&path).await? {
                     Reached::Whole(path) if !path.is_empty() => {
                         origins.add_tree(&self.fs, &path, &path).await?;
@@ -102,9 +104,25 @@ impl Tracking {
                     }
                     _ => {}
                 }
+                if let Some(path) = table {
+                    return Ok(Some(Match { path, length }));
+                }
             }
             Ok(None)
         })
+    }
+
+    /// Adds the Iceberg table that a path names, if it is in another directory. A location may mean either.
+    async fn add_named_table(&self, origins: &mut Origins, path: &str) -> Result<Option<String>> {
+        let Some(name) = NamePath::of(&self.fs, &Source::Cluster(path.into())).await? else { return Ok(None) };
+        match name.meaning(&self.fs).await {
+            Ok(Meaning::Elsewhere(Source::Cluster(dir))) => {
+                origins.add_tree(&self.fs, &dir, &dir).await.map(|()| Some(dir))
+            }
+            Ok(_) => Ok(None),
+            Err(error) if error.is_transient() => Err(error),
+            Err(_) => origins.add_unsearched(&self.fs, path).await.map(|()| None),
+        }
     }
 
     async fn add_artifact(&self, origins: &mut Origins, uri: &str, rest: &str) -> Result<Option<Match>> {

@@ -133,6 +133,9 @@ pub async fn read(fs: &Fs, filter: &Filter) -> Result<Vec<Record>> {
 
 /// As [`read`], with each record's origin.
 pub async fn search(fs: &Fs, filter: &Filter) -> Result<Findings> {
+    if let Some(path) = &filter.path {
+        crate::iceberg::paths::check_is_directory(fs, path).await?;
+    }
     let mut selector = Selector::new(filter)?;
     let limit = filter.limit.unwrap_or(usize::MAX);
 

@@ -1,4 +1,5 @@
-//! Follows the symbolic links inside an input directory, such as a split that is made of links.
+//! Follows the symbolic links inside an input directory, such as a split that is made of links. The name of an
+//! [`outlying`] table counts as one.
 //!
 //! The search is exhaustive while it can find a further strict policy. Otherwise it only serves the record, and is bounded.
 
@@ -16,6 +17,7 @@ use crate::error::{At, Error, Result, visible};
 use crate::governance::governance;
 use crate::governance::name_index::admitting;
 use crate::governance::resolved::ResolvedOrigin;
+use crate::iceberg::outlying;
 use crate::path::canonicalize;
 
 const MAX_ENTRIES: usize = 100_000;
@@ -149,6 +151,8 @@ impl Search {
 
             if entry.kind() == Kind::Symlink {
                 self.links.push(entry.path().to_path_buf());
+            } else if entry.kind() == Kind::File {
+                self.links.extend(outlying::target(fs, &entry.path().to_string_lossy()).await?.map(PathBuf::from));
             } else if entry.kind() == Kind::Directory
                 && let Some(below) = visible(entry.locate().await.map_err(Error::from))?
                 && may_have_links(&below.found)

@@ -20,7 +20,7 @@ use super::upload::Blob;
 use super::{Content, Entry, Release, Source};
 use crate::error::{At, Error, Result};
 use crate::iceberg::files::Files;
-use crate::iceberg::namespaces::{NAMES_DIR, entry_of};
+use crate::iceberg::namespaces::NAMES_DIR;
 use crate::iceberg::pointer::{METADATA_DIR, POINTER, metadata_number};
 use crate::path::{components, join, split};
 
@@ -114,7 +114,7 @@ pub(super) async fn prepare(fs: &Fs, listing: &Listing, target: &Target<'_>) -> 
     let mut prepared =
         Prepared { entries: listing.entries.clone(), blobs: HashMap::new(), needs_number: false, warnings: Vec::new() };
     let mut tables = find(&listing.entries);
-    let has_names = listing.entries.iter().any(|entry| entry_of(&entry.path).is_some());
+    let has_names = listing.entries.iter().any(|entry| split(&entry.path).1 == NAMES_DIR);
     if tables.is_empty() && !has_names || matches!(listing.scope, Scope::Files(_)) {
         return Ok(prepared);
     }

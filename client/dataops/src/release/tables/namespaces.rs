@@ -7,9 +7,11 @@ use weft_client::fs::Fs;
 
 use super::{Format, Table, Target, directories_above};
 use crate::error::{Error, Result};
+use crate::iceberg::create::STAGED_XATTR;
 use crate::iceberg::files::Files;
 use crate::iceberg::names::{follow, unescape};
 use crate::iceberg::namespaces::{Entry, NAMES_DIR, PROPERTIES, entry_of};
+use crate::iceberg::pointer::METADATA_DIR;
 use crate::path::{join, split};
 
 /// What the namespaces of a source say about its Iceberg tables.
@@ -78,10 +80,35 @@ impl Names {
         }
         names.unnamed.iter().for_each(|dir| _ = tables.remove(&(dir.clone(), Format::Iceberg)));
 
-        let why = "its table was dropped, renamed or excluded, or is of another catalog";
+        names.unnamed.extend(staged(fs, tree, tables, &names.unnamed).await?);
+
+        let why = "its table was dropped, renamed, excluded or never committed, or is of another catalog";
         names.warnings.extend(names.unnamed.iter().map(|dir| format!("{} is left out: {why}", shown(dir))));
         Ok(names)
     }
+}
+
+/// The directories in namespaces that were prepared for a table, and have none.
+async fn staged(
+    fs: &Fs,
+    tree: &Table<'_>,
+    tables: &BTreeSet<(String, Format)>,
+    unnamed: &[String],
+) -> Result<Vec<String>> {
+    let with_files =
+        tree.entries.keys().map(|path| split(path)).filter(|(_, name)| ["data", METADATA_DIR].contains(name));
+    let mut candidates: BTreeSet<&str> = with_files.map(|(dir, _)| dir).collect();
+    for dir in tables.iter().map(|(dir, _)| dir).chain(unnamed) {
+        candidates.remove(dir.as_str());
+    }
+
+    let mut found = Vec::new();
+    for dir in candidates.into_iter().filter(|dir| !dir.is_empty() && is_in_namespace(tree, dir)) {
+        if tree.files.root.has_xattr(fs, dir, STAGED_XATTR).await? {
+            found.push(dir.into());
+        }
+    }
+    Ok(found)
 }
 
 /// The way from a namespace to the directory of one of its entries, and whether a table there has that name.
@@ -101,7 +128,7 @@ async fn lacks_its_name(fs: &Fs, tree: &Table<'_>, dir: &str) -> Result<bool> {
     if dir.is_empty() {
         return Ok(false);
     }
-    if directories_above(dir).chain([""]).any(|above| is_namespace(tree, above)) {
+    if is_in_namespace(tree, dir) {
         return Ok(true);
     }
 
@@ -109,6 +136,10 @@ async fn lacks_its_name(fs: &Fs, tree: &Table<'_>, dir: &str) -> Result<bool> {
     let Some(name) = pointer.and_then(|pointer| pointer.name) else { return Ok(false) };
     let has_own_directory = name.namespace == ".." && unescape(split(dir).1) == Some(name.table);
     Ok(follow(dir, &name.namespace).is_some() && !has_own_directory)
+}
+
+fn is_in_namespace(tree: &Table<'_>, dir: &str) -> bool {
+    directories_above(dir).chain([""]).any(|above| is_namespace(tree, above))
 }
 
 fn is_namespace(tree: &Table<'_>, dir: &str) -> bool {
