@@ -83,6 +83,9 @@ impl Repository {
 
             // Rewriting a pack may meet damage, and an intact backup must not be gone by then.
             while !pruned.removed.is_empty() && !self.prove_sparse(&mut index, &marks, transfer).await? {
+                transfer.note(
+                    "a backup has damaged data, and displaces no intact one: `weft backup verify` names the files",
+                );
                 (pruned, marks) = self.mark_kept(&history, retention, &index).await?;
             }
 

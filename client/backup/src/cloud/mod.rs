@@ -15,7 +15,7 @@ use std::time::Duration;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as S3, Checksum};
 use object_store::azure::{AzureConfigKey as Azure, MicrosoftAzureBuilder};
 use object_store::gcp::GoogleCloudStorageBuilder;
-use object_store::{ClientOptions, ObjectStore, RetryConfig};
+use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
 
 pub(crate) use self::link::Link;
 use self::link::{Connector, SILENCE};
@@ -25,7 +25,8 @@ use crate::error::{Error, Result};
 /// A connection that a NAT has dropped looks idle, so none is kept for long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(7);
 /// The [`Link`] repeats requests. The library only resumes a download that breaks off.
-const RESUMPTIONS: usize = 10;
+const RESUMPTIONS: usize = 20;
+const RESUMPTION_PAUSE: Duration = Duration::from_secs(1);
 const RESUMPTION_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Takes the place of the metadata address, in case the library finds no use for the credentials that are set.
 const NO_ADDRESS: &str = "disabled:";
@@ -136,5 +137,6 @@ impl Setup<'_> {
 }
 
 fn resumptions() -> RetryConfig {
-    RetryConfig { max_retries: RESUMPTIONS, retry_timeout: RESUMPTION_TIMEOUT, ..RetryConfig::default() }
+    let backoff = BackoffConfig { init_backoff: RESUMPTION_PAUSE, ..BackoffConfig::default() };
+    RetryConfig { backoff, max_retries: RESUMPTIONS, retry_timeout: RESUMPTION_TIMEOUT }
 }
