@@ -1,6 +1,7 @@
 """The calls of the Iceberg catalog, bad input, and other users."""
 
 import json
+import subprocess
 
 import pytest
 import requests
@@ -243,6 +244,10 @@ def test_access_is_not_set_on_another_directory_than_the_table_of_that_name(lake
     assert "another directory" in failure(*changes[0], f"/{name}/sales/orders"), "the table cannot be read"
 
 
+def warnings(*args):
+    return subprocess.run(["weft", *args], check=True, capture_output=True, text=True).stderr
+
+
 def closed_to_colleagues(lake, name):
     """A strict policy, and a check whether it holds for a path."""
     lake.weft("policy", "create", name, "--read", "u:admin", "--write", "u:admin", "--strict")
@@ -265,8 +270,18 @@ def test_a_namespace_governs_the_tables_that_were_renamed_into_it(lake, tmp_path
 
     shared = json.loads(lake.weft("share", f"/{name}/sales", "--with", f"u:{colleague}", "--json"))
     assert "staging/pay" in str(shared["warnings"])
-    lake.weft("policy", "attach", name, f"/{name}/sales")
-    assert is_governed(f"/{name}/staging/pay") and not is_governed(f"/{name}/staging")
+    for table in ("cloned", "purged"):
+        create(catalog, 2, name=f"staging.{table}")
+    catalog.rename_table("staging.purged", "sales.purged")
+    lake.weft("snapshot", "create", f"{name}@then")
+    lake.weft("volume", "clone", f"{name}@then", f"{name}-clone")
+    lake.catalog(f"{name}-clone").rename_table("staging.cloned", "sales.cloned")
+    catalog.purge_table("sales.purged")
+
+    assert f"{name}@then has a table" in warnings("policy", "attach", name, f"/{name}/sales")
+    assert is_governed(f"/{name}/staging/pay") and is_governed(f"/{name}-clone/staging/cloned")
+    assert not is_governed(f"/{name}/staging/cloned")
+    assert "renamed into" in warnings("audit", "--path", f"/{name}/sales")
 
     catalog.rename_table("sales.eu.pay", "open.pay")
     (tmp_path / "f").write_text("f")
@@ -294,6 +309,22 @@ def test_a_name_keeps_its_policy_through_a_promotion(lake, swap_comes_first):
     lake.weft("policy", "attach", name, f"{before}/.")
     lake.weft("volume", "promote", f"{name}-clone")
     assert directory() != before and is_governed(directory())
+
+
+def test_a_promotion_covers_the_tables_of_a_namespace_that_its_caller_may_not_read(lake, tmp_path):
+    colleague, _ = user(lake, tmp_path, 2008)
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    create(catalog, 1, name="staging.pay")
+    lake.weft("policy", "create", name, "--read", f"u:{colleague}", "--write", f"u:{colleague}")
+    catalog.rename_table("staging.pay", "sales.pay")
+    lake.weft("snapshot", "create", f"{name}@renamed")
+    catalog.rename_table("sales.pay", "staging.pay")
+
+    lake.weft("policy", "attach", name, f"/{name}/sales")
+    lake.weft("volume", "clone", f"{name}@renamed", f"{name}-clone")
+    lake.weft("volume", "promote", f"{name}-clone")
+    assert f"/{name}/staging/pay" in lake.weft("policy", "show", name)
 
 
 def test_a_run_inherits_from_the_table_that_its_input_names(lake, tmp_path):

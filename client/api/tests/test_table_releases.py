@@ -286,7 +286,7 @@ def test_a_delta_table_is_refused_without_a_file_that_it_needs(volume, tmp_path)
             DeltaTable(tmp_path).create_checkpoint()
 
     publish(tmp_path, f"/{volume}/d", "--exclude", "k=gone")
-    for needed in ("k=a*", "k=c", "*.json"):
+    for needed in ("k=a*", "k=c", "*.json", "*.checkpoint.parquet"):
         assert "excluded" in failure("dataset", "publish", tmp_path, f"/{volume}/d", "--exclude", needed)
 
 

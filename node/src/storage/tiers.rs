@@ -182,7 +182,11 @@ impl Storage {
         }
 
         let why = |fault| format!("{} is {}", self.describe_object(space, chunk, location), in_words(fault));
-        match self.download(space, chunk, location).await {
+        let downloaded = self.download(space, chunk, location).await;
+        if matches!(downloaded, Ok(Err(_))) {
+            self.have_checked(space, chunk).await;
+        }
+        match downloaded {
             Ok(Ok(data)) => Fetched::Data(data),
             Ok(Err(Fault::Archived)) => Fetched::Archived(why(Fault::Archived)),
             Ok(Err(fault)) => Fetched::Lost(why(fault)),

@@ -176,7 +176,6 @@ pub async fn attach_with(fs: &Fs, name: &str, path: &str, orphans: Orphans) -> R
     let mut warnings = uncovered(fs, &path, (!is_strict).then_some(name))
         .await
         .unwrap_or_else(|error| vec![format!("hard links and renamed Iceberg tables may not be covered: {error}")]);
-    warnings.extend(Box::pin(cover_tables(fs, name, &path)).await?);
     let models = logged_models_at(fs, &path).await;
     if !is_strict && may_hold_runs(fs, &path).await {
         warnings.push(format!(
@@ -186,25 +185,9 @@ pub async fn attach_with(fs: &Fs, name: &str, path: &str, orphans: Orphans) -> R
 
     dir.volume.set_policy(dir.found.ino, name, true).await.at(&path)?;
     let of_models = cover_models(fs, name, &path, models).await;
+    let of_tables = Box::pin(outlying::cover(fs, &path, name)).await;
     let covered = super::strict::after_attaching(fs, name, orphans).await?;
-    Ok([warnings, of_models?, covered].concat())
-}
-
-/// Attaches a policy to the [`outlying`] tables of a directory. This comes first, so that a failure can be repeated.
-async fn cover_tables(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
-    let tables = match outlying::find(fs, path).await {
-        // The search for hard links has met the same.
-        Err(error) if error.is_denied() => return Ok(Vec::new()),
-        found => found?,
-    };
-
-    let mut notes = Vec::new();
-    for (table, dir) in tables {
-        let found = fs.locate(&dir).await?;
-        found.volume.set_policy(found.found.ino, name, true).await.at(&dir)?;
-        notes.push(format!("the table {table} has its files in {dir}, so the policy is attached there too"));
-    }
-    Ok(notes)
+    Ok([warnings, of_models?, of_tables?, covered].concat())
 }
 
 /// Whether a path is in a run or logged model, or is a directory above runs. A failed lookup cannot rule that out.

@@ -1,39 +1,88 @@
 //! *Outlying* tables: those that have a name below some directory, and their files outside it, since they were renamed
 //! from another namespace. What is done to a namespace's tree does not reach them by itself.
 
-use std::collections::BTreeMap;
-
-use futures::{StreamExt, TryStreamExt, stream};
-use weft_client::Kind;
 use weft_client::fs::Fs;
 
 use super::files::Files;
 use super::names::{follow, unescape};
-use super::namespaces::{ENTRY_SUFFIX, Entry, NAMES_DIR, entry_of};
-use crate::dir::Dir;
-use crate::error::{Result, optional, visible};
+use super::namespaces::{Entry, entry_of};
+use super::places::{Places, is_namespace};
+use super::view::volume_root;
+use crate::error::{At, Result, optional, visible};
 use crate::path::{canonicalize, is_within, join, split};
 use crate::release::Source;
 
-const CONCURRENCY: usize = 32;
-
-/// The directories of tables, by the path of their names. An entry may have outlived its table.
-pub(super) type Places = BTreeMap<String, String>;
-
-/// The outlying tables of a directory: the path of each name, and that of its directory.
+/// The outlying tables of a directory.
 pub(crate) async fn find(fs: &Fs, path: &str) -> Result<Places> {
-    if !is_namespace(fs, path).await? {
-        return Ok(Places::new());
+    if visible(is_namespace(fs, path).await)? != Some(true) {
+        return Ok(Places::default());
     }
 
-    let top = Dir::open(fs, &canonicalize(fs, path).await?).await?;
-    let mut outlying = Places::new();
-    for (name, dir) in places(&top).await? {
-        if !is_within(&dir, &top.path) && may_have_name(fs, &dir, &name).await? {
-            outlying.insert(name, dir);
+    let top = canonicalize(fs, path).await?;
+    let mut places = Box::pin(Places::below(fs, &top)).await?;
+    for (name, dir) in std::mem::take(&mut places.by_name) {
+        if is_within(&name, &top) && !is_within(&dir, &top) && may_have_name(fs, &dir, &name).await? {
+            places.by_name.insert(name, dir);
         }
     }
-    Ok(outlying)
+    Ok(places)
+}
+
+/// Extends a policy that has been attached to a namespace to its outlying tables, also in clones. Returns notes. Those
+/// that only a snapshot has cannot be reached, and get a warning.
+pub(crate) async fn cover(fs: &Fs, path: &str, policy: &str) -> Result<Vec<String>> {
+    if visible(is_namespace(fs, path).await)? != Some(true) {
+        return Ok(Vec::new());
+    }
+
+    let path = canonicalize(fs, path).await?;
+    let inner = &path[volume_root(fs, &path).await?.len()..];
+    let space = fs.locate(&path).await?.volume.info().space;
+    let mut notes = Vec::new();
+    for volume in fs.client().volumes().await?.iter().filter(|volume| volume.space == space && volume.is_live()) {
+        let view = Fs::of_volume(fs.client().clone(), fs.cred().clone(), &volume.name).await?;
+        notes.extend(Box::pin(cover_in_volume(&view, &volume.name, inner, policy)).await?);
+    }
+    Ok(notes)
+}
+
+async fn cover_in_volume(fs: &Fs, name: &str, path: &str, policy: &str) -> Result<Vec<String>> {
+    let volume = fs.client().volume(name).await?;
+    let attachments = volume.attachments(fs.cred()).await.at(name)?.unwrap_or_default();
+    let has_policy = attachments.into_iter().filter(|(_, policies)| policies.iter().any(|each| each == policy));
+    let mut governed: Vec<String> = has_policy.map(|(path, _)| path).collect();
+    // What is attached in a clone does not reach its origin.
+    if !governed.iter().any(|dir| is_within(path, dir)) {
+        return Ok(Vec::new());
+    }
+
+    let live = find(fs, path).await?;
+    let mut notes = Vec::from_iter(live.doubt());
+    for (table, dir) in live.by_name {
+        if !governed.iter().any(|top| is_within(&dir, top)) {
+            volume.set_policy(fs.metadata(&dir).await?.ino, policy, true).await.at(&dir)?;
+            notes.push(format!(
+                "the table {name}:{table} is in {dir}, which now has the policy until it is detached there"
+            ));
+            governed.push(dir);
+        }
+    }
+
+    for snapshot in visible(volume.snapshots(fs.cred()).await.at(name))?.unwrap_or_default() {
+        let top = format!("/.snapshot/{}", snapshot.name);
+        let tables = visible(find(fs, &format!("{top}{path}")).await)?.unwrap_or_default().by_name;
+        for dir in tables.values().filter_map(|dir| dir.strip_prefix(&top)) {
+            if !governed.iter().any(|top| is_within(dir, top)) {
+                notes.push(format!(
+                    "the snapshot {name}@{} has a table of {path} in {dir}, which the policy does not cover: attach it \
+                     there too, or delete the snapshots that have the table",
+                    snapshot.name
+                ));
+                governed.push(dir.into());
+            }
+        }
+    }
+    Ok(notes)
 }
 
 /// The directory that the file at `path` leads to, if it is an entry that leads out of its namespace.
@@ -44,50 +93,6 @@ pub(crate) async fn target(fs: &Fs, path: &str) -> Result<Option<String>> {
         return Ok(None);
     };
     Ok(entry.directory.starts_with("../").then(|| join(namespace, entry.directory)))
-}
-
-/// A dropped namespace counts too.
-pub(super) async fn is_namespace(fs: &Fs, dir: &str) -> Result<bool> {
-    match fs.symlink_metadata(join(dir, NAMES_DIR)).await.map_err(crate::Error::from) {
-        Err(error) if error.is_absent() => Ok(false),
-        found => Ok(found?.kind == Kind::Directory),
-    }
-}
-
-/// Those of a namespace, and of the namespaces in it. One of these that is closed to the caller is left out.
-pub(super) async fn places(top: &Dir) -> Result<Places> {
-    let mut all = places_in(top).await?.unwrap_or_default();
-    let mut left = vec![top.clone()];
-    while let Some(dir) = left.pop() {
-        let look = |(name, attr): (String, _)| {
-            let below = dir.listed(&name, attr);
-            async move { Ok::<_, crate::Error>(visible(places_in(&below).await)?.flatten().map(|found| (found, below))) }
-        };
-        let mut looks = stream::iter(dir.subdirectories().await?).map(look).buffered(CONCURRENCY);
-        let mut namespaces = Vec::new();
-        while let Some(looked) = looks.try_next().await? {
-            let Some((found, below)) = looked else { continue };
-            all.extend(found);
-            namespaces.push(below);
-        }
-        left.extend(namespaces);
-    }
-    Ok(all)
-}
-
-/// `None` if it is no namespace.
-async fn places_in(namespace: &Dir) -> Result<Option<Places>> {
-    let Some(entries) = namespace.subdirectory(NAMES_DIR).await? else { return Ok(None) };
-    let entries = &entries.unreported();
-
-    let read = |(file, attr): (String, _)| async move {
-        let Some(name) = file.strip_suffix(ENTRY_SUFFIX) else { return Ok(None) };
-        let entry: Option<Entry> = entries.read_found(&file, Some(attr)).await?;
-        let dir = entry.and_then(|entry| follow(&namespace.path, &entry.directory));
-        Ok::<_, crate::Error>(dir.map(|dir| (join(&namespace.path, name), dir)))
-    };
-    let found = stream::iter(entries.entries_of_kind(Kind::File).await?).map(read).buffered(CONCURRENCY);
-    Ok(Some(found.try_collect::<Vec<_>>().await?.into_iter().flatten().collect()))
 }
 
 /// Whether the table in a directory has this name, or the caller cannot rule that out.
@@ -103,5 +108,5 @@ pub(super) async fn may_have_name(fs: &Fs, dir: &str, name: &str) -> Result<bool
 pub(crate) async fn warnings(fs: &Fs, path: &str) -> Result<Vec<String>> {
     let outlying = visible(Box::pin(find(fs, path)).await)?.unwrap_or_default();
     let warn = |(name, dir)| format!("the table {name} has its files in {dir}: repeat this for {dir}/.");
-    Ok(outlying.into_iter().map(warn).collect())
+    Ok(outlying.by_name.into_iter().map(warn).collect())
 }

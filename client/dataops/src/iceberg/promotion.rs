@@ -1,16 +1,16 @@
 //! After a promotion or a rollback, policies hold for the same paths. A table's name may then lead to another directory,
 //! which must get the policies that the name had.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weft_client::Volume;
 use weft_client::fs::Fs;
 
-use super::outlying::{Places, is_namespace, may_have_name, places};
-use crate::dir::Dir;
-use crate::error::{At, Result, optional, visible};
+use super::outlying::may_have_name;
+use super::places::{Places, bucket_above};
+use crate::error::{At, Result, optional};
 use crate::governance::strict::{Orphans, after_attaching};
-use crate::path::{is_within, overlap, split};
+use crate::path::{is_within, overlap};
 
 /// Paths in a volume, with their policies.
 type Attachments = [(String, Vec<String>)];
@@ -33,17 +33,19 @@ pub(crate) async fn keep_governed(fs: &Fs, promoted: &Volume, former: &Volume) -
     for (path, _) in &attached {
         tops.extend(bucket_above(&now, path).await?);
         tops.extend(bucket_above(&then, path).await?);
-        if is_closed_beside_namespaces(&now, path).await? {
-            notes.push(format!(
-                "warning: {name}:{path} is closed to you, and may have Iceberg tables in other directories: have a \
-                 governor who may read it attach its policies again"
-            ));
-        }
     }
 
-    let after = places_below(&now, &tops).await?;
+    let mut before = BTreeMap::new();
+    let mut after = BTreeMap::new();
+    for top in &tops {
+        before.extend(Box::pin(Places::below(&then, top)).await?.by_name);
+        let places = Box::pin(Places::below(&now, top)).await?;
+        notes.extend(places.doubt().map(|doubt| format!("warning: in {name}, {doubt}")));
+        after.extend(places.by_name);
+    }
+
     let mut policies = BTreeSet::new();
-    for (table, policy) in lacking(&attached, &places_below(&then, &tops).await?, &after) {
+    for (table, policy) in lacking(&attached, &before, &after) {
         let dir = &after[&table];
         if may_have_name(&now, dir, &table).await?
             && let Some(found) = optional(now.locate(dir).await)?
@@ -61,7 +63,11 @@ pub(crate) async fn keep_governed(fs: &Fs, promoted: &Volume, former: &Volume) -
 }
 
 /// The names whose new directory lacks a policy of the name's own path, or of its former directory. Pure.
-fn lacking(attached: &Attachments, before: &Places, after: &Places) -> BTreeSet<(String, String)> {
+fn lacking(
+    attached: &Attachments,
+    before: &BTreeMap<String, String>,
+    after: &BTreeMap<String, String>,
+) -> BTreeSet<(String, String)> {
     let policies_at = |is_there: &dyn Fn(&str) -> bool| -> BTreeSet<&String> {
         attached.iter().filter(|(path, _)| is_there(path)).flat_map(|(_, policies)| policies).collect()
     };
@@ -74,40 +80,4 @@ fn lacking(attached: &Attachments, before: &Places, after: &Places) -> BTreeSet<
         lacking.extend(needed.difference(&present).map(|policy| (table.clone(), policy.to_string())));
     }
     lacking
-}
-
-/// The directory that holds the highest namespace at or above a path.
-async fn bucket_above(fs: &Fs, path: &str) -> Result<Option<String>> {
-    let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]).filter(|end| *end > 1);
-    for dir in ends.map(|end| &path[..end]) {
-        if visible(is_namespace(fs, dir).await)? == Some(true) {
-            return Ok(Some(split(dir).0.into()));
-        }
-    }
-    Ok(None)
-}
-
-/// A table can come into a namespace only from another.
-async fn is_closed_beside_namespaces(fs: &Fs, path: &str) -> Result<bool> {
-    if !is_namespace(fs, path).await.is_err_and(|error| error.is_denied()) {
-        return Ok(false);
-    }
-
-    let Some(parent) = visible(Dir::open(fs, &format!("{}/", split(path).0)).await)? else { return Ok(false) };
-    for (name, _) in visible(parent.subdirectories().await)?.unwrap_or_default() {
-        if visible(is_namespace(fs, &format!("{}{name}", parent.path)).await)? == Some(true) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-async fn places_below(fs: &Fs, tops: &BTreeSet<String>) -> Result<Places> {
-    let mut all = Places::new();
-    for top in tops {
-        if let Some(dir) = optional(Dir::open(fs, &format!("{top}/")).await)? {
-            all.extend(Box::pin(places(&dir)).await?);
-        }
-    }
-    Ok(all)
 }

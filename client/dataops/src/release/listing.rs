@@ -46,7 +46,7 @@ pub(crate) struct Listing {
     /// Their paths, also for a local source.
     pub(super) origin_paths: Vec<String>,
     pub(super) warnings: Vec<String>,
-    /// The excluded files of Delta logs.
+    /// The excluded commits, checkpoints and deletion vectors of Delta tables.
     pub(super) excluded_logs: Vec<String>,
     /// One for each entry.
     stats: Vec<Stat>,
@@ -207,7 +207,7 @@ impl Walk<'_> {
             for (name, mut stat) in entries {
                 let path = child(&dir, &name.to_string_lossy());
                 if rules.excludes(&path, stat.kind == Kind::Directory) || packaging.is_some() && is_internal(&name) {
-                    self.excluded_logs.extend(tables::is_delta_log(&path).then_some(path));
+                    self.excluded_logs.extend(tables::is_of_delta(&path).then_some(path));
                     continue;
                 }
                 if path_of_entry(&path).is_some_and(|table| rules.excludes(&table, true)) {
@@ -248,7 +248,7 @@ impl Walk<'_> {
                 excluded.insert(path.clone());
             } else if named.of(path).iter().any(|other| rules.excludes(other, stat.kind == Kind::Directory)) {
                 excluded.insert(path.clone());
-                self.excluded_logs.extend(tables::is_delta_log(path).then(|| path.clone()));
+                self.excluded_logs.extend(tables::is_of_delta(path).then(|| path.clone()));
             }
         }
 

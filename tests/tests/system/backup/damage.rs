@@ -77,12 +77,13 @@ fn a_prune_reads_what_it_will_rewrite_before_it_removes_an_intact_backup() {
 
     shell.run(
         "for at in 150000 450000; do printf xxxx | dd of=$REPO/packs/$(cat shared) bs=1 seek=$at conv=notrunc; done
-        weft backup prune $REPO --keep-last 1; weft backup get $REPO $(cat first) /v/a out; cmp a out/a",
+        weft backup prune $REPO --keep-last 1 2>said; grep damaged said
+        weft backup get $REPO $(cat first) /v/a out; cmp a out/a",
     );
 }
 
 #[test]
-fn an_object_that_a_read_has_found_damaged_is_healed_after_a_restart() {
+fn an_object_that_a_read_or_a_backup_has_found_damaged_is_healed() {
     let mut cluster = Cluster::start(1);
     let shell = with_repository(cluster.shell(), cluster.directory());
     shell.run(&format!(
@@ -97,6 +98,10 @@ fn an_object_that_a_read_has_found_damaged_is_healed_after_a_restart() {
     cluster.nodes[0].start();
     shell.run("weft backup heal $REPO; weft cat /v/f | cmp - f");
     assert!(!has_problem(&cluster, "tier_objects_lost"));
+
+    shell.run(&format!("{FLIP} $(find store -type f -name '*-*-*-*'); weft backup init other"));
+    exits(&shell, 3, "weft backup create other");
+    shell.run("weft backup heal $REPO; weft cat /v/f | cmp - f");
 }
 
 #[test]

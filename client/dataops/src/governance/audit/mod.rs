@@ -160,6 +160,11 @@ pub async fn search(fs: &Fs, filter: &Filter) -> Result<Findings> {
     if Box::pin(mirrors::any(fs, selector.subject.as_deref())).await? {
         warnings.push(warnings::MIRRORED);
     }
+    if let Some(path) = &filter.path
+        && !Box::pin(crate::iceberg::outlying::find(fs, &path::normalize(path)?)).await?.by_name.is_empty()
+    {
+        warnings.push(warnings::OUTLYING_TABLES);
+    }
     if standbys.deferred >= RING_EVENTS {
         warnings.push(warnings::DEFERRED_FULL);
     }

@@ -29,5 +29,7 @@ pub(super) const UNPLACED: &str = "some files of this volume were read after the
     have been here: search the whole volume for `last known path` and #INODE";
 pub(super) const FROM_COPY: &str = "this cluster was restored, or has taken over in a failover: \
     what happened at the original after the copy is recorded only there, and in its later backups";
+pub(super) const OUTLYING_TABLES: &str = "Iceberg tables were renamed into this namespace, and their reads are recorded under \
+     their own directories, which `weft catalog search NAME` shows: search those too";
 pub(super) const MIRRORED: &str =
     "a volume in this search is mirrored, and reads at another site are recorded only there: search each of those too";

@@ -9,7 +9,7 @@ use super::{Changes, Table};
 use crate::error::Result;
 use crate::iceberg::files::MAX_FILE_BYTES;
 use crate::iceberg::format::deletes::find_text;
-use crate::path::{components, split};
+use crate::path::components;
 
 pub(crate) const LOG: &str = "_delta_log";
 const CONCURRENCY: usize = 8;
@@ -43,9 +43,8 @@ struct DeletionVector {
 }
 
 pub(super) async fn prepare(table: &Table<'_>, excluded_logs: &[String]) -> Result<Changes> {
-    let log = table.path_of(LOG);
-    if let Some(commit) = excluded_logs.iter().find(|path| split(path).0 == log && path.ends_with(".json")) {
-        let why = format!("{commit} of its log is excluded. For plain files, exclude all of {LOG}");
+    if let Some(path) = excluded_logs.iter().find(|path| path.starts_with(&table.path_of(""))) {
+        let why = format!("its file {path} is excluded. For plain files, exclude all of {LOG}");
         return Err(table.refusal("a Delta table", why));
     }
     if let Some((_, path)) = absolute_path(table).await? {

@@ -77,7 +77,13 @@ pub(super) fn keeps_time(path: &str) -> bool {
     is_delta_log(path)
 }
 
-pub(super) fn is_delta_log(path: &str) -> bool {
+/// Whether a Delta table cannot be read without this file, although no commit names it by its path.
+pub(super) fn is_of_delta(path: &str) -> bool {
+    is_delta_log(path) && (path.ends_with(".json") || path.ends_with(".parquet"))
+        || split(path).1.starts_with("deletion_vector_")
+}
+
+fn is_delta_log(path: &str) -> bool {
     split(split(path).0).1 == DELTA_LOG
 }
 
