@@ -278,7 +278,8 @@ def test_a_namespace_governs_the_tables_that_were_renamed_into_it(lake, tmp_path
     lake.catalog(f"{name}-clone").rename_table("staging.cloned", "sales.cloned")
     catalog.purge_table("sales.purged")
 
-    assert f"{name}@then has a table" in warnings("policy", "attach", name, f"/{name}/sales")
+    assert "/staging/purged" in warnings("policy", "attach", name, f"/{name}/sales")
+    assert f"/{name}/staging/purged" in lake.weft("policy", "show", name), "a snapshot is governed by its paths"
     assert is_governed(f"/{name}/staging/pay") and is_governed(f"/{name}-clone/staging/cloned")
     assert not is_governed(f"/{name}/staging/cloned")
     assert "renamed into" in warnings("audit", "--path", f"/{name}/sales")

@@ -83,7 +83,7 @@ fn a_prune_reads_what_it_will_rewrite_before_it_removes_an_intact_backup() {
 }
 
 #[test]
-fn an_object_that_a_read_or_a_backup_has_found_damaged_is_healed() {
+fn damage_that_a_read_or_a_backup_meets_in_a_tier_is_remembered() {
     let mut cluster = Cluster::start(1);
     let shell = with_repository(cluster.shell(), cluster.directory());
     shell.run(&format!(
@@ -101,7 +101,7 @@ fn an_object_that_a_read_or_a_backup_has_found_damaged_is_healed() {
 
     shell.run(&format!("{FLIP} $(find store -type f -name '*-*-*-*'); weft backup init other"));
     exits(&shell, 3, "weft backup create other");
-    shell.run("weft backup heal $REPO; weft cat /v/f | cmp - f");
+    assert!(has_problem(&cluster, "tier_objects_lost"));
 }
 
 #[test]
