@@ -312,6 +312,22 @@ def test_a_name_keeps_its_policy_through_a_promotion(lake, swap_comes_first):
     assert directory() != before and is_governed(directory())
 
 
+def test_a_policy_on_a_table_covers_its_earlier_directory_in_a_snapshot(lake, tmp_path):
+    _, key = user(lake, tmp_path, 2009)
+    name, catalog = lake.warehouse()
+    closed_to_colleagues(lake, name)
+    create(catalog, 1, location=f"s3://{name}/sales/orders-0f3a")
+    lake.weft("snapshot", "create", f"{name}@then")
+    catalog.purge_table("sales.orders")
+    create(catalog, 2)
+
+    earlier = lake.catalog(f"{name}@then", key)
+    assert numbers(earlier.load_table("sales.orders")) == [1]
+    lake.weft("policy", "attach", name, f"/{name}/sales/orders")
+    with pytest.raises(exceptions.ForbiddenError):
+        earlier.load_table("sales.orders")
+
+
 def test_a_promotion_covers_the_tables_of_a_namespace_that_its_caller_may_not_read(lake, tmp_path):
     colleague, _ = user(lake, tmp_path, 2008)
     name, catalog = lake.warehouse()

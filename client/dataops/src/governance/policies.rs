@@ -13,7 +13,7 @@ use super::inheritance::{InputPolicies, of_run};
 use super::strict::Orphans;
 use super::{governance, inspect, inspect_all, now_s};
 use crate::error::{At, Error, Result, optional};
-use crate::iceberg::outlying;
+use crate::iceberg;
 use crate::locate::{Outage, Route, find_paths};
 use crate::path;
 use crate::tracking::inheritance::{cover, logged_models_at};
@@ -159,7 +159,7 @@ pub async fn delete_with(fs: &Fs, name: &str, force: bool) -> Result<()> {
 }
 
 /// Attaches a policy to a directory, and guards its volume. Returns warnings about what it does not cover.
-/// Iceberg tables that were renamed into it from elsewhere get the policy on their own directories.
+/// The other directories that its Iceberg tables have, also in clones and snapshots, get the policy too.
 /// A strict policy also [covers](super::strict::cover) the data that has been derived from there.
 pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
     Box::pin(attach_with(fs, name, path, Orphans::Fail)).await
@@ -185,7 +185,7 @@ pub async fn attach_with(fs: &Fs, name: &str, path: &str, orphans: Orphans) -> R
 
     dir.volume.set_policy(dir.found.ino, name, true).await.at(&path)?;
     let of_models = cover_models(fs, name, &path, models).await;
-    let of_tables = Box::pin(outlying::cover(fs, &path, name)).await;
+    let of_tables = Box::pin(iceberg::cover::cover(fs, &path, name)).await;
     let covered = super::strict::after_attaching(fs, name, orphans).await?;
     Ok([warnings, of_models?, of_tables?, covered].concat())
 }

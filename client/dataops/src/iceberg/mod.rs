@@ -8,6 +8,7 @@
 //! - A table is created, changed, renamed and dropped by one compare-and-swap of its pointer.
 
 mod commit;
+pub(crate) mod cover;
 pub(crate) mod create;
 mod drop;
 mod error;
