@@ -32,8 +32,10 @@ pub(super) fn assert_usable(plain: &Plain<'_>) {
     let objects = || shell.run(r#"find "$TIER" -type f ! -name marker"#).lines().count();
     assert_eq!(objects(), 2);
 
-    // The node has no replica.
-    shell.fails(r#"mv "$TIER" away; weft cat /archive/cold"#, "tier cold is unavailable");
+    // The node has no replica, but keeps the last chunks that it has fetched in memory for a few seconds.
+    shell.run(r#"mv "$TIER" away"#);
+    wait_for("a read to need the tier", || !plain.cluster.try_weft(&["cat", "/archive/cold"]).status.success());
+    shell.fails("weft cat /archive/cold", "tier cold is unavailable");
     shell.run(r#"mv away "$TIER""#);
     plain.cluster.wait_healthy();
 
