@@ -27,7 +27,7 @@ def test_no_acknowledged_commit_is_lost_or_doubled():
         def write(nth):
             lake = [survivor, victim][nth % 2]
             left = COMMITS
-            while left or not is_killed.is_set():
+            while left or not is_killed.is_set() or lake is victim:
                 number = next(counter)
                 try:
                     table = lake.catalog(name).load_table("sales.orders")
@@ -49,8 +49,8 @@ def test_no_acknowledged_commit_is_lost_or_doubled():
             writers = [pool.submit(write, nth) for nth in range(WRITERS)]
             try:
                 wait_until(lambda: len(acknowledged) >= WRITERS * COMMITS // 4 or any(it.done() for it in writers), 600)
-                victim.process.kill()
             finally:
+                victim.process.kill()
                 is_killed.set()
             for writer in writers:
                 writer.result()
