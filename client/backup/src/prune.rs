@@ -48,12 +48,7 @@ impl Repository {
     pub async fn prune(&self, retention: &Retention, dry_run: bool, transfer: &Transfer) -> Result<Pruned> {
         if dry_run {
             let Survey { history, roster, .. } = Survey::load_proven(self).await?;
-            let condition = self.condition().await?;
-            if !condition.damaged.keys().any(|object| object.starts_with(PACKS)) {
-                return select(&history, retention, &BTreeSet::new());
-            }
-
-            let index = Index::load_beside(self, &roster.condemned, &condition).await?;
+            let index = Index::load_beside(self, &roster.condemned, &self.condition().await?).await?;
             return Ok(self.mark_kept(&history, retention, &index).await?.0);
         }
 

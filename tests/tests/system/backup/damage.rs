@@ -83,6 +83,19 @@ fn a_prune_reads_what_it_will_rewrite_before_it_removes_an_intact_backup() {
 }
 
 #[test]
+fn a_dry_run_refuses_what_the_prune_would() {
+    let cluster = Cluster::start(1);
+    let shell = with_repository(cluster.shell(), cluster.directory());
+    shell.run(
+        "seq 100000 >f; weft backup init $REPO; weft backup create $REPO
+        weft put f /f; weft backup create $REPO; rm $REPO/packs/*",
+    );
+    for flag in ["--dry-run", ""] {
+        shell.fails(&format!("weft backup prune $REPO --keep-last 1 {flag}"), "nothing was removed");
+    }
+}
+
+#[test]
 fn damage_that_a_read_or_a_backup_meets_in_a_tier_is_remembered() {
     let mut cluster = Cluster::start(1);
     let shell = with_repository(cluster.shell(), cluster.directory());
