@@ -107,6 +107,7 @@ mod status;
 pub mod storage;
 pub mod strict;
 mod switch;
+mod tables;
 mod tickets;
 mod topology;
 mod trash;

@@ -7,6 +7,7 @@ import pytest
 import requests
 from conftest import Gateway, Server, new_key, unique, wait_until
 from lake import Lake, create, failure, numbers, rows
+from pyarrow import fs
 from pyiceberg import exceptions
 from pyiceberg.types import StringType
 
@@ -260,7 +261,6 @@ def closed_to_colleagues(lake, name):
 
 
 def test_a_namespace_governs_the_tables_that_were_renamed_into_it(lake, tmp_path):
-    colleague, _ = user(lake, tmp_path, 2006)
     name, catalog = lake.warehouse()
     is_governed = closed_to_colleagues(lake, name)
     for namespace in ("staging", "sales.eu", "open"):
@@ -268,8 +268,6 @@ def test_a_namespace_governs_the_tables_that_were_renamed_into_it(lake, tmp_path
     create(catalog, 1, name="staging.pay")
     catalog.rename_table("staging.pay", "sales.eu.pay")
 
-    shared = json.loads(lake.weft("share", f"/{name}/sales", "--with", f"u:{colleague}", "--json"))
-    assert "staging/pay" in str(shared["warnings"])
     for table in ("cloned", "purged"):
         create(catalog, 2, name=f"staging.{table}")
     catalog.rename_table("staging.purged", "sales.purged")
@@ -288,6 +286,68 @@ def test_a_namespace_governs_the_tables_that_were_renamed_into_it(lake, tmp_path
     (tmp_path / "f").write_text("f")
     lake.weft("model", "publish", tmp_path / "f", f"/{name}/model", "--input", f"/{name}/open")
     assert is_governed(f"/{name}/model/1")
+
+
+def test_a_governor_covers_tables_that_it_may_not_read_also_in_a_deleted_clone(lake, tmp_path):
+    colleague, key = user(lake, tmp_path, 2010)
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    for table in ("live", "cloned", "earlier"):
+        create(catalog, 1, name=f"staging.{table}")
+    catalog.rename_table("staging.earlier", "sales.earlier")
+    lake.weft("snapshot", "create", f"{name}@earlier")
+    catalog.purge_table("sales.earlier")
+    catalog.rename_table("staging.live", "sales.live")
+
+    lake.weft("snapshot", "create", f"{name}@then")
+    lake.weft("snapshot", "rollback", f"{name}@then", "--keep", f"{name}-kept")
+    lake.weft("volume", "clone", f"{name}@then", f"{name}-clone")
+    lake.catalog(f"{name}-clone").rename_table("staging.cloned", "sales.cloned")
+    lake.weft("volume", "delete", f"{name}-clone", "--yes")
+
+    lake.weft("policy", "create", f"{name}-own", "--read", f"u:{colleague}", "--write", f"u:{colleague}")
+    for namespace in ("staging", "sales"):
+        lake.weft("policy", "attach", f"{name}-own", f"/{name}/{namespace}")
+    closed_to_colleagues(lake, name)
+    lake.weft("policy", "attach", name, f"/{name}/sales")
+    lake.weft("volume", "undelete", f"{name}-clone")
+
+    assert numbers(lake.catalog(name, key).load_table("staging.cloned")) == [1]
+    for warehouse, table in ((name, "live"), (f"{name}-clone", "cloned"), (f"{name}@earlier", "earlier")):
+        assert not may_read(lake, key, warehouse, f"staging/{table}")
+
+
+def may_read(lake, key, warehouse, directory):
+    keys = {"access_key": key["access_key"], "secret_key": key["secret_key"], "region": "us-east-1"}
+    path = f"{warehouse.replace('@', '/.snapshot/')}/{directory}/.weft-table.json"
+    try:
+        return bool(fs.S3FileSystem(endpoint_override=lake.s3, **keys).open_input_file(path).read())
+    except FileNotFoundError:
+        raise
+    except OSError:
+        return False
+
+
+def test_a_renamed_table_has_the_shares_of_its_namespace(lake, tmp_path):
+    (member, members), (outsider, outsiders) = (user(lake, tmp_path, uid) for uid in (2011, 2012))
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    create(catalog, 1, name="staging.pay")
+
+    def share(namespace, grantee, *flags):
+        lake.weft("share", f"/{name}/{namespace}", "--with", grantee, *flags)
+        return [may_read(lake, key, name, "staging/pay") for key in (members, outsiders)]
+
+    share("sales", f"u:{member}")
+    assert share("sales", "others", "--remove") == [True, True]
+    catalog.rename_table("staging.pay", "sales.pay")
+    assert share("staging", f"u:{outsider}", "--write") == [True, False]
+
+    assert share("sales", f"u:{outsider}", "--write") == [True, True]
+    lake.catalog(name, outsiders).load_table("sales.pay").append(rows(2))
+    assert share("sales", f"u:{member}", "--remove") == [False, True]
+    assert share("sales", f"u:{outsider}", "--remove") == [False, False]
+    assert numbers(catalog.load_table("sales.pay")) == [1, 2]
 
 
 @pytest.mark.parametrize("swap_comes_first", [False, True])

@@ -5,11 +5,12 @@
 
 use weft_client::fs::Fs;
 use weft_client::releases::HeldReleases;
-use weft_client::{Client, Promotion, Snapshot, SwappedSettings, Volume};
+use weft_client::{Client, Epoch, Promotion, Snapshot, SwappedSettings, Volume};
 
 use crate::catalog::Catalog;
 use crate::error::Result;
 use crate::governance::{below, tenants};
+use crate::iceberg::promotion::keep_governed;
 
 const ALIASES_UNKNOWN: &str = "protected aliases may have moved";
 const SHARES_LOST: &str = "shares that had been removed or reduced stay so";
@@ -37,11 +38,11 @@ impl Promoted {
 pub async fn promote(fs: &Fs, volume: &Volume, name: &str, held: HeldReleases) -> Result<Promoted> {
     let former = fs.client().volume(name).await?;
     Box::pin(below::check_swap(fs, volume, &former)).await?;
+    let mut notes = Box::pin(govern_tables(fs, volume, None, &former)).await?;
     let promotion = fs.client().begin_promotion(volume, name, held).await?;
 
-    let mut notes = Vec::new();
     if promotion.settings == SwappedSettings::Nothing && former.id() != volume.id() {
-        notes = swap_settings(fs, volume, &former).await;
+        notes.extend(swap_settings(fs, volume, &former).await);
     }
     complete(fs, promotion, notes).await
 }
@@ -55,14 +56,15 @@ pub async fn roll_back(
     at: Option<&[u8]>,
     held: HeldReleases,
 ) -> Result<Promoted> {
+    let mut notes = Box::pin(govern_tables(fs, volume, Some(snapshot.epoch), volume)).await?;
     let promotion = fs.client().begin_rollback(volume, snapshot, kept, at, held).await?;
 
     // The share has moved with the name, and the kept volume needs one of its own.
-    let mut notes = Vec::new();
     let tenant = volume.info().tenant;
     if tenant.0 != 0 {
         let shared = tenants::allocate(fs.client(), tenant).await;
-        notes = noted(&promotion, shared, "give each volume its share of the tenant's quota with `weft volume quota`")?;
+        let remedy = "give each volume its share of the tenant's quota with `weft volume quota`";
+        notes.extend(noted(&promotion, shared, remedy)?);
     }
     complete(fs, promotion, notes).await
 }
@@ -78,8 +80,10 @@ async fn complete(fs: &Fs, promotion: Promotion, mut notes: Vec<String>) -> Resu
     let unshared = Box::pin(keep_unshared(fs, &promotion)).await;
     notes.extend(noted(&promotion, unshared, "shares that were removed may be back: check them with `weft share`")?);
 
-    let governed = Box::pin(keep_tables_governed(fs, &promotion.volume)).await;
-    notes.extend(noted(&promotion, governed, "warning: renamed Iceberg tables may lack their policies")?);
+    // A table may have been renamed during the swap.
+    if let Some(former) = replaced_by(fs.client(), &promotion.volume).await? {
+        notes.extend(Box::pin(keep_governed(fs, &promotion.volume, None, &former)).await?);
+    }
 
     let refreshed = refresh_catalog(fs, &promotion.volume).await;
     notes.extend(noted(&promotion, refreshed, "the catalog may be out of date")?);
@@ -105,9 +109,10 @@ async fn keep_unshared(fs: &Fs, promotion: &Promotion) -> Result<Vec<String>> {
     Ok(if has_lost_shares { vec![SHARES_LOST.into()] } else { Vec::new() })
 }
 
-async fn keep_tables_governed(fs: &Fs, volume: &Volume) -> Result<Vec<String>> {
-    let Some(former) = replaced_by(fs.client(), volume).await? else { return Ok(Vec::new()) };
-    crate::iceberg::promotion::keep_governed(fs, volume, &former).await
+/// Before the swap, so that no table is ever open under a governed name.
+async fn govern_tables(fs: &Fs, new: &Volume, epoch: Option<Epoch>, former: &Volume) -> Result<Vec<String>> {
+    let is_swapped = replaced_by(fs.client(), former).await?.is_some();
+    if is_swapped { Ok(Vec::new()) } else { keep_governed(fs, new, epoch, former).await }
 }
 
 async fn moved_aliases(fs: &Fs, volume: &Volume) -> Result<Vec<String>> {

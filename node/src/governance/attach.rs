@@ -7,6 +7,7 @@ use weft_core::entry::{Command, Cred};
 use weft_core::governance::audit::Event;
 use weft_core::ids::{Ino, VolumeId};
 use weft_core::level::FeatureLevel;
+use weft_core::name::Name;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
@@ -72,6 +73,20 @@ impl Request<'_> {
             Box::pin(self.cover(group, policy, false)).await?;
         }
         Ok(true)
+    }
+
+    pub(super) async fn attach_at(&self, group: &Group, path: String, policy: String) -> Result<(), Refusal> {
+        group.cluster_level().require(FeatureLevel::REFERENCES)?;
+        self.check_role(&Op::Label { dir: Ino::ROOT, policy: Some(policy.clone()), attach: true })?;
+        let names = path.split('/').filter(|name| !name.is_empty()).map(|name| Name::parse(name.to_string()));
+        let edit = Edit::Cover { path: names.collect::<Result<_, _>>()?, policy: policy.clone() };
+
+        // The record comes first, because a caller who finds the policy there does not ask again.
+        let root = Target { epoch: None, ino: Ino::ROOT, name: None };
+        if let Some(event) = self.event(group, &root, "policy-attached", format!("policy {policy}")) {
+            self.record(Event { path, ..event }).await?;
+        }
+        self.edit(group, &edit).await
     }
 
     pub(super) async fn detach(&self, group: &Group, path: String, policy: String) -> Result<(), Refusal> {

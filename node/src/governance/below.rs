@@ -196,7 +196,7 @@ impl Enforcer {
     ) -> Result<Vec<VolumeId>, Refusal> {
         let map = self.map_from(map_version).await?;
         let detail = format!("policy {policy}, which is strict and above the volume");
-        let edit = Edit::Cover(policy);
+        let edit = Edit::Cover { path: Vec::new(), policy };
         if group.read(|view| edit.plan(view, &map.volumes, volume)).await??.is_none() {
             return Ok(Vec::new());
         }

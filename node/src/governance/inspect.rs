@@ -141,6 +141,13 @@ impl Request<'_> {
                 group.read(list).await.map(GovernAnswer::Attachments)
             }
             VolumeAsk::Detach { path, policy } => self.detach(group, path, policy).await.map(|()| GovernAnswer::Done),
+            VolumeAsk::AttachAt { path, policy } => {
+                Box::pin(self.attach_at(group, path, policy)).await.map(|()| GovernAnswer::Done)
+            }
+            VolumeAsk::Tables(search) => {
+                let find = |judge: &mut Judge<'_>| judge.tables(&search);
+                group.read(|view| self.judging(view, cred, find)).await?.map(GovernAnswer::Tables)
+            }
             VolumeAsk::Depend { dir, dependent } => {
                 Box::pin(self.add_dependent(group, cred, dir, dependent)).await.map(|()| GovernAnswer::Done)
             }

@@ -31,6 +31,11 @@ impl Group {
         self.record_loss(Loss::new(space, None, [chunk])).await
     }
 
+    /// For a standby, whose own check takes the place of the walk.
+    pub(crate) async fn end_lost_chunks(&self, space: SpaceId) -> Result<(), Refusal> {
+        self.record_loss(Loss::new(space, None, [])).await
+    }
+
     /// The lost objects of all spaces. A new leader starts with the recorded ones.
     pub(crate) fn with_lost_objects<T>(
         &self,

@@ -127,6 +127,7 @@ impl StorageService {
                 Box::pin(storage.check_suspect(&group, space, chunk)).await?;
                 StorageReply::Done
             }
+            StorageAsk::Whole { space } => group.end_lost_chunks(space).await.map(|()| StorageReply::Done)?,
             StorageAsk::Fetch { space, chunk } => {
                 StorageReply::Data(storage.mirrors()?.fetch_lazily(&group, space, chunk).await?)
             }

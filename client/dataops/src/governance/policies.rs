@@ -175,7 +175,7 @@ pub async fn attach_with(fs: &Fs, name: &str, path: &str, orphans: Orphans) -> R
     // Afterwards the caller may not be allowed to look.
     let mut warnings = uncovered(fs, &path, (!is_strict).then_some(name))
         .await
-        .unwrap_or_else(|error| vec![format!("hard links and renamed Iceberg tables may not be covered: {error}")]);
+        .unwrap_or_else(|error| vec![format!("hard links may not be covered: {error}")]);
     let models = logged_models_at(fs, &path).await;
     if !is_strict && may_hold_runs(fs, &path).await {
         warnings.push(format!(

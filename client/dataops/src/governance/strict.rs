@@ -279,6 +279,6 @@ pub(super) async fn require_level(fs: &Fs) -> Result<()> {
 }
 
 /// Whether the cluster's feature level lets directories inherit policies.
-pub(super) async fn is_supported(fs: &Fs) -> Result<bool> {
+pub(crate) async fn is_supported(fs: &Fs) -> Result<bool> {
     Ok(fs.client().lift_requests().await?.is_some())
 }

@@ -139,6 +139,7 @@ impl Warehouse {
         self.check_name_free(namespace, name).await?;
         let revision = self.check_free(&dir, owns_directory).await?;
         namespace.put_entry(&name.name, &dir, &lock).await?;
+        self.confine(&dir, namespace).await?;
 
         let mut pointer = Pointer::new(previous);
         pointer.name = Some(namespace.name_for(&dir, &name.name));

@@ -20,7 +20,6 @@ pub(crate) mod names;
 pub(crate) mod namespaces;
 pub(crate) mod outlying;
 pub(crate) mod paths;
-mod places;
 pub(crate) mod pointer;
 mod policies;
 pub(crate) mod promotion;

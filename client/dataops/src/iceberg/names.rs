@@ -3,6 +3,8 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use weft_core::access::guard::tables;
+pub(crate) use weft_core::access::guard::tables::follow;
 
 use super::error::{Result, invalid};
 use crate::path::components;
@@ -34,17 +36,9 @@ impl fmt::Display for TableName {
     }
 }
 
-/// A name as a file name. Engines disagree about `%` and other signs in URLs, so each of their bytes becomes `~XX`.
+/// A name as a file name.
 pub(crate) fn escape(name: &str) -> Result<String> {
-    let mut escaped = String::new();
-    for (at, letter) in name.char_indices() {
-        if letter.is_alphanumeric() || matches!(letter, '_' | '-') || letter == '.' && at > 0 {
-            escaped.push(letter);
-        } else {
-            escaped.extend(letter.to_string().bytes().map(|byte| format!("~{byte:02X}")));
-        }
-    }
-
+    let escaped = tables::escape(name);
     if !(1..=MAX_NAME_BYTES).contains(&escaped.len()) {
         return Err(invalid(format!("a name has 1 to {MAX_NAME_BYTES} bytes, of which a sign takes three")));
     }
@@ -70,19 +64,6 @@ pub(super) fn relative(from: &str, to: &str) -> String {
     let shared = components(from).zip(components(to)).take_while(|(a, b)| a == b).count();
     let up = components(from).skip(shared).map(|_| "..");
     up.chain(components(to).skip(shared)).collect::<Vec<_>>().join("/")
-}
-
-/// Where such a way leads; `None` if it leaves the warehouse.
-pub(crate) fn follow(from: &str, way: &str) -> Option<String> {
-    let mut parts: Vec<&str> = components(from).collect();
-    for part in components(way) {
-        if part == ".." {
-            parts.pop()?;
-        } else {
-            parts.push(part);
-        }
-    }
-    Some(format!("/{}", parts.join("/")))
 }
 
 #[cfg(test)]

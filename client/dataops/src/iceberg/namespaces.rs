@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use weft_client::{Attr, Expect, Kind};
+pub(crate) use weft_core::access::guard::tables::{ENTRY_SUFFIX, NAMES_DIR, entry_of};
 
 use super::error::{Error, Result, invalid};
 use super::names::{self, TableName, escape, namespace_path, unescape};
@@ -14,11 +15,9 @@ use crate::dir::{Dir, encode};
 use crate::path::split;
 use crate::release::FileLock;
 
-pub(crate) const NAMES_DIR: &str = ".iceberg";
 pub(crate) const PROPERTIES: &str = "namespace.json";
 /// Its holder gives out names in the namespace, or drops it.
 const LOCK: &str = "lock";
-pub(crate) const ENTRY_SUFFIX: &str = ".table";
 /// Trino puts new tables below it.
 const LOCATION: &str = "location";
 const CONCURRENCY: usize = 32;
@@ -98,6 +97,7 @@ impl Warehouse {
         releases::check_writable(namespace)?;
         let path = namespace_path(namespace)?;
         self.take_location(&path, &mut properties)?;
+        self.check_can_govern().await?;
 
         let parent = match &namespace[..namespace.len() - 1] {
             [] => self.root.clone(),
@@ -272,13 +272,6 @@ impl Namespace {
         let entry = self.names.unreported().read::<Entry>(&entry_name(name)?).await?;
         Ok(entry.and_then(|entry| names::follow(&self.dir.path, &entry.directory)))
     }
-}
-
-/// For the path of an entry: that of its namespace, and the escaped name.
-pub(crate) fn entry_of(path: &str) -> Option<(&str, &str)> {
-    let (names, file) = split(path);
-    let (namespace, last) = split(names);
-    Some((namespace, file.strip_suffix(ENTRY_SUFFIX).filter(|_| last == NAMES_DIR)?))
 }
 
 fn entry_name(table: &str) -> Result<String> {

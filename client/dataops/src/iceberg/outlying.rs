@@ -2,29 +2,50 @@
 //! from another namespace. What is done to a namespace's tree does not reach them by itself.
 
 use weft_client::fs::Fs;
+use weft_core::access::guard::tables::TableSearch;
 
 use super::files::Files;
-use super::names::{follow, unescape};
-use super::namespaces::{Entry, entry_of};
-use super::places::{Places, is_namespace};
-use crate::error::{Result, optional, visible};
+use super::names::follow;
+use super::namespaces::{Entry, NAMES_DIR, entry_of};
+use super::view::volume_root;
+use crate::error::{At, Error, Result, optional, visible};
 use crate::path::{canonicalize, is_within, join, split};
 use crate::release::Source;
 
-/// The outlying tables of a directory.
-pub(crate) async fn find(fs: &Fs, path: &str) -> Result<Places> {
-    if visible(is_namespace(fs, path).await)? != Some(true) {
-        return Ok(Places::default());
+/// Its paths are those of the cluster.
+pub(crate) struct Outlying {
+    /// `NAMESPACE/NAME`.
+    pub(crate) name: String,
+    pub(crate) directory: String,
+}
+
+/// The outlying tables of a directory. Only a governor finds those in namespaces that it may not read.
+pub(crate) async fn find(fs: &Fs, path: &str) -> Result<Vec<Outlying>> {
+    let is_namespace = match fs.symlink_metadata(join(path, NAMES_DIR)).await.map_err(Error::from) {
+        Err(error) if error.is_denied() => visible(canonicalize(fs, path).await)?.is_some(),
+        found => visible(found)?.is_some(),
+    };
+    if !is_namespace {
+        return Ok(Vec::new());
     }
 
     let top = canonicalize(fs, path).await?;
-    let mut places = Box::pin(Places::below(fs, &top)).await?;
-    for (name, dir) in std::mem::take(&mut places.by_name) {
-        if is_within(&name, &top) && !is_within(&dir, &top) && may_have_name(fs, &dir, &name).await? {
-            places.by_name.insert(name, dir);
-        }
-    }
-    Ok(places)
+    let root = volume_root(fs, &top).await?;
+    let volume = fs.locate(&top).await?.volume;
+    let search = TableSearch::new(None, &top[root.len()..]);
+    let found = Box::pin(fs.client().tables(fs.cred(), volume.info(), search)).await.at(path)?;
+
+    let current = found.into_iter().filter(|table| table.is_current);
+    let all = current
+        .map(|table| Outlying { name: [root, &table.name].concat(), directory: [root, &table.directory].concat() });
+    Ok(all.filter(|table| !is_within(&table.directory, &top)).collect())
+}
+
+/// The namespace of the table in a directory, unless the directory is in that.
+pub(crate) async fn namespace_of(fs: &Fs, dir: &str) -> Result<Option<String>> {
+    let pointer = visible(Files::new(fs, Source::Cluster(dir.into())).pointer().await)?.flatten();
+    let namespace = pointer.and_then(|pointer| follow(dir, &pointer.name?.namespace));
+    Ok(namespace.filter(|namespace| !is_within(dir, namespace)))
 }
 
 /// The directory that the file at `path` leads to, if it is an entry that leads out of its namespace.
@@ -35,20 +56,4 @@ pub(crate) async fn target(fs: &Fs, path: &str) -> Result<Option<String>> {
         return Ok(None);
     };
     Ok(entry.directory.starts_with("../").then(|| join(namespace, entry.directory)))
-}
-
-/// Whether the table in a directory has this name, or the caller cannot rule that out.
-pub(super) async fn may_have_name(fs: &Fs, dir: &str, name: &str) -> Result<bool> {
-    let Some(pointer) = visible(Files::new(fs, Source::Cluster(dir.into())).pointer().await)? else { return Ok(true) };
-    let (namespace, escaped) = split(name);
-    Ok(pointer.and_then(|pointer| pointer.name).is_some_and(|own| {
-        follow(dir, &own.namespace).as_deref() == Some(namespace) && unescape(escaped) == Some(own.table)
-    }))
-}
-
-/// For a change of a tree's permissions: a warning for each outlying table.
-pub(crate) async fn warnings(fs: &Fs, path: &str) -> Result<Vec<String>> {
-    let outlying = visible(Box::pin(find(fs, path)).await)?.unwrap_or_default();
-    let warn = |(name, dir)| format!("the table {name} has its files in {dir}: repeat this for {dir}/.");
-    Ok(outlying.by_name.into_iter().map(warn).collect())
 }

@@ -1,11 +1,10 @@
 //! The file in a table's directory that names its current metadata.
 
 use serde::{Deserialize, Serialize};
+pub(crate) use weft_core::access::guard::tables::POINTER;
 
 use crate::error::{Error, Result};
 
-/// It is hidden, so that an engine's removal of orphan files leaves it.
-pub(crate) const POINTER: &str = ".weft-table.json";
 pub(crate) const METADATA_DIR: &str = "metadata";
 const FORMAT: u32 = 1;
 

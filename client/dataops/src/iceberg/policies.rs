@@ -1,17 +1,43 @@
-//! Policies are on directories, and a table stays in its own. So a name is given only to a table whose directory has the
-//! policies that the name had, or would have at its own place.
+//! Policies and permissions are on directories, and a table stays in its own. So a name is given only to a table whose
+//! directory has the policies that the name had, or would have at its own place, and admits no more than its namespace.
 
 use super::Warehouse;
-use super::error::{Error, Result};
+use super::error::{Error, Result, invalid};
 use super::names::escape;
 use super::namespaces::Namespace;
 use super::view::volume_root;
 use crate::dir::Dir;
 use crate::error::At;
-use crate::governance::inspect_all;
+use crate::governance::{inspect_all, strict};
 use crate::path::{is_within, join, overlap};
+use crate::sharing;
 
 impl Warehouse {
+    /// An older cluster cannot tell a governor where names lead.
+    pub(super) async fn check_can_govern(&self) -> Result<()> {
+        if self.cluster.client().is_authenticated() && !strict::is_supported(&self.cluster).await? {
+            return Err(invalid(
+                "the catalog needs feature level 12: upgrade all nodes, and run `weft cluster upgrade`",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Precedes giving a table a name in a namespace that may not hold its directory.
+    pub(super) async fn confine(&self, table: &Dir, namespace: &Namespace) -> Result<()> {
+        Box::pin(sharing::confine(&table.fs, &table.path, &namespace.dir.path)).await.map_err(|error| {
+            if !error.is_denied() {
+                return error.into();
+            }
+            let why = format!(
+                "the table's files are in {}, which admits users whom the namespace does not: have the owner of that \
+                 directory do this, or end its other shares",
+                self.cluster_path(table)
+            );
+            crate::Error::Denied(why).into()
+        })
+    }
+
     pub(super) async fn check_policies(&self, table: &Dir, namespace: &Namespace, name: &str) -> Result<()> {
         if !self.cluster.client().is_authenticated() {
             return Ok(());

@@ -1,65 +1,62 @@
-//! After a promotion or a rollback, policies hold for the same paths. A table's name may then lead to another directory,
+//! Through a promotion or a rollback, policies hold for the same paths. A table's name may then lead to another directory,
 //! which must get the policies that the name had.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_client::Volume;
 use weft_client::fs::Fs;
+use weft_client::{Epoch, Volume};
+use weft_core::access::guard::tables::{TableLink, TableSearch};
 
-use super::outlying::may_have_name;
-use super::places::{Places, bucket_above};
-use crate::error::{At, Result, optional};
+use crate::error::{At, Error, Result};
 use crate::governance::strict::{Orphans, after_attaching};
 use crate::path::{is_within, overlap};
 
 /// Paths in a volume, with their policies.
 type Attachments = [(String, Vec<String>)];
 
-/// Returns notes on what it has attached, and on what it could not check.
-pub(crate) async fn keep_governed(fs: &Fs, promoted: &Volume, former: &Volume) -> Result<Vec<String>> {
+/// For a volume, or a snapshot of it, that takes the place of `former`. Returns notes on what it has attached.
+pub(crate) async fn keep_governed(fs: &Fs, new: &Volume, epoch: Option<Epoch>, former: &Volume) -> Result<Vec<String>> {
     if !fs.client().is_authenticated() {
         return Ok(Vec::new());
     }
-    let name = &promoted.info().name;
-    let attached = promoted.attachments(fs.cred()).await.at(name)?.unwrap_or_default();
-    if attached.is_empty() {
-        return Ok(Vec::new());
-    }
+    let attached = new.attachments(fs.cred()).await.at(&new.info().name)?.unwrap_or_default();
+    let before = tables_near(fs, former, None, &attached).await?;
+    let before = before.into_iter().map(|table| (table.name, table.directory)).collect();
+    let after = tables_near(fs, new, epoch, &attached).await?.into_iter().filter(|table| table.is_current);
+    let after: BTreeMap<_, _> = after.map(|table| (table.name, table.directory)).collect();
 
-    let now = Fs::of_volume(fs.client().clone(), fs.cred().clone(), name).await?;
-    let then = Fs::of_volume(fs.client().clone(), fs.cred().clone(), &former.info().name).await?;
     let mut notes = Vec::new();
-    let mut tops = BTreeSet::new();
-    for (path, _) in &attached {
-        tops.extend(bucket_above(&now, path).await?);
-        tops.extend(bucket_above(&then, path).await?);
-    }
-
-    let mut before = BTreeMap::new();
-    let mut after = BTreeMap::new();
-    for top in &tops {
-        before.extend(Box::pin(Places::below(&then, top)).await?.by_name);
-        let places = Box::pin(Places::below(&now, top)).await?;
-        notes.extend(places.doubt().map(|doubt| format!("warning: in {name}, {doubt}")));
-        after.extend(places.by_name);
-    }
-
     let mut policies = BTreeSet::new();
     for (table, policy) in lacking(&attached, &before, &after) {
         let dir = &after[&table];
-        if may_have_name(&now, dir, &table).await?
-            && let Some(found) = optional(now.locate(dir).await)?
-        {
-            found.volume.set_policy(found.found.ino, &policy, true).await.at(dir)?;
-            notes.push(format!("the table {name}:{table} is now in {dir}, so policy {policy} was attached there too"));
-            policies.insert(policy);
-        }
+        fs.client().attach_at(new.info(), dir, &policy).await.map_err(Error::from).map_err(|error| {
+            let why = format!("the table {table} will be in {dir}, which needs its policy {policy} ({error})");
+            if error.is_transient() {
+                error
+            } else {
+                Error::Denied(format!("{why}: let a governor of that policy do this"))
+            }
+        })?;
+        notes.push(format!("the table {table} is now in {dir}, so policy {policy} was attached there too"));
+        policies.insert(policy);
     }
 
     for policy in policies {
         notes.extend(Box::pin(after_attaching(fs, &policy, Orphans::Fail)).await?);
     }
     Ok(notes)
+}
+
+/// The tables of all buckets that may hold a governed path.
+async fn tables_near(fs: &Fs, volume: &Volume, epoch: Option<Epoch>, attached: &Attachments) -> Result<Vec<TableLink>> {
+    let above = attached.iter().flat_map(|(path, _)| path.match_indices('/').map(|(end, _)| &path[..end]));
+    let mut all = Vec::new();
+    for bucket in above.collect::<BTreeSet<_>>() {
+        let mut search = TableSearch::new(epoch, bucket);
+        search.is_bucket = true;
+        all.extend(Box::pin(fs.client().tables(fs.cred(), volume.info(), search)).await.at(&volume.info().name)?);
+    }
+    Ok(all)
 }
 
 /// The names whose new directory lacks a policy of the name's own path, or of its former directory. Pure.

@@ -17,6 +17,7 @@ impl Warehouse {
             let (source, found) = self.find(from).await?;
             self.check_policies(&found.dir, &target, &to.name).await?;
             target.put_entry(&to.name, &found.dir, &lock).await?;
+            self.confine(&found.dir, &target).await?;
 
             let mut pointer = found.pointer.clone();
             pointer.name = Some(target.name_for(&found.dir, &to.name));

@@ -10,6 +10,7 @@ mod passage;
 mod remove;
 mod rights;
 mod show;
+mod tables;
 mod tree;
 
 pub use administrator::as_administrator;
@@ -20,6 +21,7 @@ pub(crate) use passage::open_tree;
 pub use remove::unshare;
 use serde::Serialize;
 pub use show::{Share, Sharing, show};
+pub(crate) use tables::confine;
 
 /// What a share allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

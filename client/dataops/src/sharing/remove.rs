@@ -9,8 +9,10 @@ use weft_core::access::{READ, WRITE, Who, owns};
 use super::grantee::{Resolver, Subject};
 use super::rights::{Acls, is_private};
 use super::tree::{Node, POLICY_HINT, Sample, Walk};
-use super::{Grantee, Report, passage, show};
+use super::{Grantee, Report, passage, show, tables};
 use crate::error::{Error, Result};
+use crate::iceberg::outlying;
+use crate::path::split;
 
 /// Ends shares of a tree. The warnings say what still grants access. [`Grantee::Others`] are removed only at the top,
 /// which closes the way to the rest.
@@ -22,12 +24,25 @@ pub async fn unshare(fs: &Fs, path: &str, with: &[Grantee]) -> Result<Report> {
     for grantee in with {
         subjects.push(Box::pin(resolver.for_removal(grantee)).await?);
     }
-    Box::pin(remove(fs, &top, subjects)).await
+
+    // Afterwards the caller may not be allowed to look.
+    let outlying = Box::pin(outlying::find(fs, &top.shown())).await?;
+    let report = Box::pin(remove(fs, &top, subjects.clone())).await;
+
+    let mut done = Vec::new();
+    for table in outlying {
+        let removed = async {
+            tables::confine(fs, &table.directory, split(&table.name).0).await?;
+            Box::pin(remove(fs, &Node::open(fs, &table.directory).await?, subjects.clone())).await
+        };
+        let removed = Box::pin(removed).await;
+        done.push((table, removed));
+    }
+    tables::include(report?, done)
 }
 
 async fn remove(fs: &Fs, top: &Node, mut subjects: Vec<Subject>) -> Result<Report> {
     let path = top.shown();
-    let outlying = crate::iceberg::outlying::warnings(fs, &path).await?;
     let remaining = without(&top.inode.found, &subjects);
     let is_closed = remaining.access.mode() & 0o077 == 0;
     let is_top_changed = top.store_top(fs, &|seen: &Attr| without(seen, &subjects)).await?;
@@ -63,7 +78,6 @@ async fn remove(fs: &Fs, top: &Node, mut subjects: Vec<Subject>) -> Result<Repor
 
     let mut warnings = open_ways(fs, &path).await?;
     warnings.extend(top.replacement_warning());
-    warnings.extend(outlying);
     warnings.extend(kept.describe("access remains by other rights"));
     for volume in volumes.values() {
         warnings.extend(snapshot_warning(fs, volume).await?);

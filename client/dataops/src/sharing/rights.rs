@@ -56,7 +56,7 @@ impl Acls {
             && self.access.effective(who).is_some_and(|rights| rights & WRITE != 0)
             && let Some(default) = &self.default
         {
-            for reader in default.users().map(Who::User).chain(default.groups().map(Who::Group)) {
+            for reader in named(default) {
                 if self.access.effective(reader).is_none() {
                     self.access = self.access.with_entry(reader, default.effective(reader));
                 }
@@ -68,6 +68,43 @@ impl Acls {
             _ if acl.effective(who).is_some() => acl.with_entry(who, None),
             _ => acl,
         })
+    }
+
+    /// The access that remains if the inode is reached only through the directory `gate`.
+    pub(super) fn behind(mut self, attr: &Attr, gate: &Attr) -> Acls {
+        let outer = Acls::of(gate).access;
+        if is_open_to_all(gate, Access::Read) {
+            return self;
+        }
+
+        let passing = |who: Who| match who {
+            Who::User(uid) if uid == gate.uid => READ | EXECUTE,
+            Who::Group(gid) if gid == gate.gid => {
+                outer.effective(who).or(outer.effective(Who::OwningGroup)).unwrap_or(0)
+            }
+            _ => outer.effective(who).unwrap_or(0),
+        };
+        let is_admitted = |who: Who, rights: u8| rights & (READ | EXECUTE) & !passing(who) == 0;
+
+        let inner = self.access.clone();
+        for who in named(&inner).filter(|who| !is_admitted(*who, inner.effective(*who).unwrap_or(0))) {
+            self.access = self.access.with_entry(who, None);
+        }
+        if !is_admitted(Who::Group(attr.gid), inner.effective(Who::OwningGroup).unwrap_or(0)) {
+            self.access = self.access.with_entry(Who::OwningGroup, Some(0));
+        }
+
+        // Those who pass keep the rights that they had as others.
+        let others = inner.effective(Who::Others).unwrap_or(0);
+        if !is_admitted(Who::Others, others) {
+            for who in named(&outer).chain([Who::User(gate.uid), Who::Group(gate.gid)]) {
+                if who != Who::User(attr.uid) && is_admitted(who, others) && inner.effective(who).is_none() {
+                    self.access = self.access.with_entry(who, Some(others));
+                }
+            }
+            self.access = self.access.with_entry(Who::Others, Some(0));
+        }
+        self
     }
 
     /// Adds the rights of one entry to another, and removes the first.
@@ -82,6 +119,10 @@ impl Acls {
     pub(super) fn map(self, change: impl Fn(Acl) -> Acl) -> Acls {
         Acls { access: change(self.access), default: self.default.map(change) }
     }
+}
+
+fn named(acl: &Acl) -> impl Iterator<Item = Who> {
+    acl.users().map(Who::User).chain(acl.groups().map(Who::Group))
 }
 
 pub(super) fn is_sealed(attr: &Attr) -> bool {

@@ -188,6 +188,9 @@ impl Audit {
                 self.objects_due = None;
             }
         }
+        if medium == Medium::Replicas && next.is_none() && !walk.has_left_loss && !walk.shared.contains(&place.space) {
+            repairer.note_whole(place).await;
+        }
         repaired.map(drop)
     }
 }

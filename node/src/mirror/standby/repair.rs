@@ -230,6 +230,16 @@ impl<'a> Repairer<'a> {
         Ok(Repaired::All)
     }
 
+    /// Ends what [`Repairer::leave_lost`] has recorded. If that fails, the next walk does it.
+    pub(super) async fn note_whole(&self, place: Place) {
+        let ask = StorageAsk::Whole { space: place.space };
+        if self.system.cluster_level() >= FeatureLevel::REFERENCES
+            && let Err(refusal) = self.mirrors.copier.storage.ask_leader(place.group, &ask, CALL_TIMEOUT).await
+        {
+            tracing::debug!(space = %place.space, %refusal, "cannot end a recorded loss");
+        }
+    }
+
     /// The status must show the loss after a failover too. That of an object was recorded when it was found.
     async fn leave_lost(
         &self,

@@ -22,6 +22,7 @@ use super::wire::Code;
 use super::{decode, encode, encode_born, encode_gone};
 use crate::access::capability::Capability;
 use crate::access::guard::WriteRights;
+use crate::access::guard::tables::{TableLink, TablePage, TableSearch};
 use crate::access::guard::{
     ComparedFile, CopySearch, DirLookup, ErasedPage, FoundVersion, Junction, Junctions, LiftAsk, Product, RunCopies,
     SourceCopies, Tombstone, VersionPath, VersionTrace,
@@ -185,7 +186,7 @@ fn formats() -> Vec<Format> {
         TrustConfig TrustOutcome TrustRecord Unneeded User Volume VolumeAsk WriteBackItem XattrMode XattrName
         DirLookup Junction Junctions RingDates Fence FencedCommand Promotion PromotionCommand PromotionStage
         AuditArchive ReplacedVolume ComparedFile ErasedPage SourceCopies VersionTrace RestrictionCursor
-        FoundVersion Tombstone VersionPath CopySearch RunCopies
+        FoundVersion Tombstone VersionPath CopySearch RunCopies TableSearch TablePage TableLink
         Lift LiftAsk LiftRequest Product
         Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent SnapshotHold
         Claim Handover Lineage Marks Role Stance Takeover SlotSwap

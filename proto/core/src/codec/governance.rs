@@ -1,6 +1,7 @@
 //! Encoding of governance records, commands and messages.
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
+use crate::access::guard::tables::{TableLink, TablePage, TableSearch};
 use crate::access::guard::{
     ComparedFile, CopySearch, DirLookup, ErasedPage, FoundVersion, Junction, Junctions, LiftAsk, Product, RunCopies,
     SourceCopies, Tombstone, VersionPath, VersionTrace, WriteRights,
@@ -180,6 +181,8 @@ code_enum!(VolumeAsk {
     124 => NoteIncomplete { at, detail },
     205 => EraseCopies { search, reason },
     206 => LoggedModels { dir, path, after },
+    207 => Tables(search),
+    208 => AttachAt { path, policy },
     172 => Cover { policy, dry_run },
     173 => BindRoot { policy, user, map_version },
     174 => NestedVolumes { map_version },
@@ -241,6 +244,7 @@ code_enum!(GovernAnswer {
     122 => FoundVersion(found),
     205 => RunCopies(copies),
     206 => LoggedModels { runs, next },
+    207 => Tables(page),
     172 => Volumes(all),
     161 => LiftRequests(requests),
     238 => ServiceUsers(all),
@@ -266,6 +270,9 @@ code_struct!(Tombstone { volume, slot, path, version, record, found });
 code_struct!(ComparedFile { birth, contents, entry });
 code_struct!(ErasedPage { versions, next });
 code_struct!(CopySearch { dir, path, files, is_source, skip });
+code_struct!(TableSearch { epoch, path, is_bucket, after });
+code_struct!(TablePage { tables, below, next, later });
+code_struct!(TableLink { name, directory, is_current });
 code_struct!(RunCopies { holders, removed, spared, rewritten, unsearched, has_other_files });
 code_struct!(SourceCopies { holders, has_changed_files });
 code_struct!(ReleaseIdentity { site, tenant, space, volume, ledger, tree });

@@ -81,6 +81,7 @@ code_enum!(StorageAsk {
     17 => FormerName { site },
     18 => LossMarks { volume },
     19 => Suspect { space, chunk, is_object },
+    20 => Whole { space },
     40 => RetryMirror { volume },
     41 => RetrySubscription { site },
 });

@@ -13,6 +13,7 @@ use super::protection::Protection;
 use super::requests::AccessRequest;
 use super::{Change, Expr, Rules};
 use crate::access::Acl;
+use crate::access::guard::tables::{TablePage, TableSearch};
 use crate::access::guard::{
     CopySearch, DirLookup, ErasedPage, FoundVersion, Junctions, LiftAsk, Product, RunCopies, SourceCopies, VersionPath,
     VersionTrace,
@@ -211,6 +212,12 @@ pub enum VolumeAsk {
     Cover { policy: String, dry_run: bool },
     /// `Volumes`: this one, unless its root had the policy already. Attaches it for `user`. Nodes only.
     BindRoot { policy: String, user: String, map_version: u64 },
+    /// `Done`. Attaches a policy to a path at which nothing need be. The volume may be deleted. Governors only; needs
+    /// feature level 12.
+    AttachAt { path: String, policy: String },
+    /// `Tables`; see [`crate::access::guard::Judge::tables`]. The volume may be deleted. Nodes before feature level 12
+    /// lack it.
+    Tables(TableSearch),
     /// `Volumes`: those that its junctions lead to. Nodes only.
     NestedVolumes { map_version: u64 },
     /// `MovedAliases`; see [`crate::access::guard::moved_aliases`]. For nodes and governors. Nodes before feature level
@@ -299,6 +306,8 @@ pub enum GovernAnswer {
     RunCopies(Box<RunCopies>),
     /// The ids of logged models, each with that of its run, and the name to resume after.
     LoggedModels { runs: Vec<(String, String)>, next: Option<String> },
+    /// A page.
+    Tables(TablePage),
     /// Never sent.
     SourceCopies(SourceCopies),
     /// For [`VolumeAsk::IsErased`].

@@ -62,6 +62,8 @@ pub enum StorageAsk {
     /// From feature level 12: a chunk's object may be lost or mended, so it is checked and the result is
     /// [recorded](super::losses). Lost replicas are recorded as they are reported. The reply is `Done`.
     Suspect { space: SpaceId, chunk: ChunkId, is_object: bool },
+    /// From feature level 12: a standby has found replicas of all chunks, which ends the recorded loss. The reply is `Done`.
+    Whole { space: SpaceId },
 }
 
 /// The reply to a [`StorageAsk`].

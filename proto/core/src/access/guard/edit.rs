@@ -10,6 +10,7 @@ use crate::access::principal::check_name;
 use crate::codec;
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::limits::MAX_LABELS;
+use crate::name::Name;
 use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding, come_from_source, mirror_token};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::Kind;
@@ -48,8 +49,13 @@ pub enum Edit {
     Keep(Vec<Bound>),
     /// Takes over the policies of a mirror's source. Those that only the mirror has had stay until they are detached.
     Mirror(Vec<Bound>),
-    /// Attaches a policy to the root, also of a mirror or of a volume that can be undeleted.
-    Cover(String),
+    /// Attaches a policy to a path at which nothing need be, also in a mirror or in a volume that can be undeleted.
+    Cover {
+        /// Empty for the root.
+        path: Vec<Name>,
+        /// The policy.
+        policy: String,
+    },
 }
 
 /// The list of a space while it is edited.
@@ -72,7 +78,7 @@ impl Edit {
         volumes: &[Volume],
         volume: VolumeId,
     ) -> Result<Result<Option<Rebinding>, Refusal>, ViewError> {
-        if matches!(self, Edit::Cover(_)) && volumes.iter().any(|each| each.id == volume && each.is_retained()) {
+        if matches!(self, Edit::Cover { .. }) && volumes.iter().any(|each| each.id == volume && each.is_retained()) {
             let undeleted = |each: &Volume| Volume { deleting: each.deleting && each.id != volume, ..each.clone() };
             return split(self.try_plan(view, &volumes.iter().map(undeleted).collect::<Vec<_>>(), volume));
         }
@@ -85,7 +91,7 @@ impl Edit {
         let is_set_up = !is_mirror || come_from_source(view, draft.scope.space(), volume)?;
         match self {
             Edit::Keep(moved) if is_mirror || moved.is_empty() && !draft.scope.is_main() => return Ok(None),
-            Edit::Cover(policy) if draft.bounds().any(|bound| *bound == at_root(policy)) => return Ok(None),
+            Edit::Cover { path, policy } if draft.bounds().any(|bound| *bound == at(path, policy)) => return Ok(None),
             // It has been promoted since it asked its source.
             Edit::Mirror(_) if !is_mirror => return Ok(None),
             Edit::Detach { path, policy } if is_mirror && is_set_up && draft.is_only_local(path, policy)? => {}
@@ -127,8 +133,8 @@ impl Edit {
     }
 }
 
-fn at_root(policy: &str) -> Bound {
-    Bound { policy: policy.into(), path: Vec::new(), dir: None }
+fn at(path: &[Name], policy: &str) -> Bound {
+    Bound { policy: policy.into(), path: path.to_vec(), dir: None }
 }
 
 /// Where policies apply in a volume, and whether the labels of its directories say as much.
@@ -194,8 +200,8 @@ impl<'a> Draft<'a> {
                 self.prune().map(|()| None)
             }
             Edit::Mirror(theirs) => self.mirror(theirs).map(|()| None),
-            Edit::Cover(policy) => {
-                let binding = self.scope.bind(at_root(policy));
+            Edit::Cover { path, policy } => {
+                let binding = self.scope.bind(at(path, policy));
                 let is_mirror = mirror_token(self.view, self.id())?.is_some();
                 self.add(if is_mirror { binding.into_local() } else { binding });
                 Ok(None)

@@ -28,6 +28,7 @@ mod runs;
 mod scope;
 mod search;
 mod staging;
+pub mod tables;
 mod versions;
 mod write_rights;
 

@@ -1,0 +1,81 @@
+//! Where the names of Iceberg tables lead, and policies on those places. The volumes may be deleted.
+
+use weft_core::access::guard::tables::{TableLink, TablePage, TableSearch};
+use weft_core::entry::Cred;
+use weft_core::governance::{GovernAnswer, VolumeAsk};
+use weft_core::ids::Epoch;
+use weft_core::refusal::Refusal;
+use weft_core::site;
+
+use crate::client::Client;
+use crate::error::Result;
+use crate::governance::{is_too_new, unexpected};
+
+impl Client {
+    /// The tables at and below a path. A governor finds those that it may not read too. A cluster below feature level 12
+    /// has none.
+    pub async fn tables(&self, cred: &Cred, volume: &site::Volume, search: TableSearch) -> Result<Vec<TableLink>> {
+        Ok(self.search_tables(cred, volume, search).await?.0)
+    }
+
+    /// As [`Client::tables`], in a volume and all its snapshots. Governors only.
+    pub async fn tables_ever(&self, cred: &Cred, volume: &site::Volume, path: &str) -> Result<Vec<TableLink>> {
+        let (mut all, mut later) = self.search_tables(cred, volume, TableSearch::new(None, path)).await?;
+        while later.is_some() {
+            match self.search_tables(cred, volume, TableSearch::new(later, path)).await {
+                Ok((tables, next)) => {
+                    all.extend(tables);
+                    all.sort();
+                    all.dedup();
+                    later = next;
+                }
+                // It has been deleted meanwhile.
+                Err(error) if matches!(error.refusal(), Some(Refusal::NoSnapshot { .. })) => {
+                    return Box::pin(self.tables_ever(cred, volume, path)).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(all)
+    }
+
+    /// Attaches a policy to a path of a volume, at which nothing need be. Governors only.
+    pub async fn attach_at(&self, volume: &site::Volume, path: &str, policy: &str) -> Result<()> {
+        let ask = VolumeAsk::AttachAt { path: path.into(), policy: policy.into() };
+        self.make_volume(volume).ask(&Cred::root(), ask).await.map(drop)
+    }
+
+    /// As [`crate::Volume::attachments`].
+    pub async fn attachments_in(&self, cred: &Cred, volume: &site::Volume) -> Result<Vec<(String, Vec<String>)>> {
+        Ok(self.make_volume(volume).attachments(cred).await?.unwrap_or_default())
+    }
+
+    /// Also returns the next snapshot that has something at the path.
+    async fn search_tables(
+        &self,
+        cred: &Cred,
+        volume: &site::Volume,
+        first: TableSearch,
+    ) -> Result<(Vec<TableLink>, Option<Epoch>)> {
+        let volume = self.make_volume(volume);
+        let mut all = Vec::new();
+        let mut later = None;
+        let mut left = vec![first];
+        while let Some(mut search) = left.pop() {
+            let TablePage { tables, below, next, later: of_page, .. } =
+                match volume.ask(cred, VolumeAsk::Tables(search.clone())).await {
+                    Ok(GovernAnswer::Tables(page)) => page,
+                    Ok(_) => return Err(unexpected()),
+                    Err(error) if later.is_none() && is_too_new(&error) => break,
+                    Err(error) => return Err(error),
+                };
+
+            all.extend(tables);
+            later.get_or_insert(of_page);
+            left.extend(below.iter().map(|path| TableSearch::new(search.epoch, path)));
+            search.after = next;
+            left.extend(search.after.is_some().then_some(search));
+        }
+        Ok((all, later.flatten()))
+    }
+}

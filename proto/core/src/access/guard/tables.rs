@@ -1,0 +1,223 @@
+//! Where the names of Iceberg tables lead, for a governor who may not read them. The layout is that of
+//! `docs/internals/iceberg.md`. Its files are so small that they are in their records.
+
+use serde_json::Value;
+
+use super::erased::entries;
+use super::ledger::{descend, inline_text};
+use super::{Judge, seen, split};
+use crate::governance::governs;
+use crate::ids::{Epoch, Ino, VolumeId};
+use crate::name::Name;
+use crate::namespace::fail::Fail;
+use crate::namespace::layers::Layers;
+use crate::namespace::{clone, snapshot};
+use crate::refusal::Refusal;
+use crate::view::ViewError;
+
+/// The directory in a namespace that has an entry for each name.
+pub const NAMES_DIR: &str = ".iceberg";
+/// Ends the file name of an entry.
+pub const ENTRY_SUFFIX: &str = ".table";
+/// The file in a table's directory. It is hidden, so that an engine's removal of orphan files leaves it.
+pub const POINTER: &str = ".weft-table.json";
+const PAGE: usize = 1024;
+
+/// Where to look for tables. Paths begin at the volume's root, which is the empty one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TableSearch {
+    /// The snapshot, if any.
+    pub epoch: Option<Epoch>,
+    /// A namespace, its [`NAMES_DIR`], an entry in that, or a table's directory.
+    pub path: String,
+    /// Whether to look for namespaces in a directory that is none.
+    pub is_bucket: bool,
+    /// The [`TablePage::next`] of the page before.
+    pub after: Option<Name>,
+}
+
+/// The answer to a [`TableSearch`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TablePage {
+    /// What it has found.
+    pub tables: Vec<TableLink>,
+    /// The paths to search too.
+    pub below: Vec<String>,
+    /// `None` on the last page.
+    pub next: Option<Name>,
+    /// On a governor's first page: the next snapshot that has something at the path. The live volume counts as the first.
+    pub later: Option<Epoch>,
+}
+
+/// An entry of a namespace.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct TableLink {
+    /// `NAMESPACE/NAME`.
+    pub name: String,
+    /// Where it leads.
+    pub directory: String,
+    /// False if it is left over from a former table.
+    pub is_current: bool,
+}
+
+impl TableSearch {
+    /// The first page of a path.
+    pub fn new(epoch: Option<Epoch>, path: &str) -> TableSearch {
+        TableSearch { epoch, path: path.trim_end_matches('/').into(), ..TableSearch::default() }
+    }
+}
+
+impl TableLink {
+    /// The path of its entry.
+    pub fn entry(&self) -> String {
+        let (namespace, name) = self.name.rsplit_once('/').unwrap_or_default();
+        format!("{namespace}/{NAMES_DIR}/{name}{ENTRY_SUFFIX}")
+    }
+}
+
+/// A name as a file name. Engines disagree about `%` and other signs in URLs, so each of their bytes becomes `~XX`.
+pub fn escape(name: &str) -> String {
+    let mut escaped = String::new();
+    for (at, letter) in name.char_indices() {
+        if letter.is_alphanumeric() || matches!(letter, '_' | '-') || letter == '.' && at > 0 {
+            escaped.push(letter);
+        } else {
+            escaped.extend(letter.to_string().bytes().map(|byte| format!("~{byte:02X}")));
+        }
+    }
+    escaped
+}
+
+/// Where a relative path leads; `None` if that is above the root.
+pub fn follow(from: &str, way: &str) -> Option<String> {
+    let mut parts = components(from);
+    for part in components(way) {
+        if part == ".." {
+            parts.pop()?;
+        } else {
+            parts.push(part);
+        }
+    }
+    Some(format!("/{}", parts.join("/")))
+}
+
+fn components(path: &str) -> Vec<&str> {
+    path.split('/').filter(|part| !matches!(*part, "" | ".")).collect()
+}
+
+impl Judge<'_> {
+    /// A user who is no governor finds only what it may read.
+    ///
+    /// # Errors
+    /// The store failed. The inner error: the volume or the snapshot is gone.
+    pub fn tables(&self, search: &TableSearch) -> Result<Result<TablePage, Refusal>, ViewError> {
+        let find = || -> Result<TablePage, Fail> {
+            let is_governor = governs(self.subject.user, self.subject.tenant);
+            let state = State { layers: seen(self.view, self.volume, search.epoch)?, volume: self.volume };
+
+            let mut page = TablePage::default();
+            if let Some(ino) = state.find(&search.path)?
+                && (is_governor || self.inspect_at(search.epoch, ino)?.is_some_and(|found| found.readable))
+            {
+                page = state.page(search, ino)?;
+            }
+            if is_governor && search.after.is_none() {
+                page.later = self.later_snapshot(search)?;
+            }
+            Ok(page)
+        };
+        split(find())
+    }
+
+    fn later_snapshot(&self, search: &TableSearch) -> Result<Option<Epoch>, Fail> {
+        let path = &search.path;
+        let sign = if entry_of(path).is_some() { path.clone() } else { format!("{path}/{NAMES_DIR}") };
+
+        // A clone also has the earlier snapshots of its origins.
+        let mut epoch = search.epoch.unwrap_or(Epoch(0));
+        for (holder, last) in clone::ancestry(self.view, self.volume)?.into_iter().rev() {
+            while let Some(next) = snapshot::above(self.view, holder, epoch)?.filter(|next| next.epoch <= last) {
+                epoch = next.epoch;
+                let state = State { layers: seen(self.view, self.volume, Some(epoch))?, volume: self.volume };
+                if state.find(&sign)?.is_some() {
+                    return Ok(Some(epoch));
+                }
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// For the path of an entry: that of its namespace, and the escaped name.
+pub fn entry_of(path: &str) -> Option<(&str, &str)> {
+    let (names, file) = path.rsplit_once('/')?;
+    let (namespace, last) = names.rsplit_once('/').unwrap_or(("", names));
+    Some((namespace, file.strip_suffix(ENTRY_SUFFIX).filter(|_| last == NAMES_DIR)?))
+}
+
+/// A volume, now or in a snapshot.
+struct State<'a> {
+    layers: Layers<'a>,
+    volume: VolumeId,
+}
+
+impl State<'_> {
+    fn find(&self, path: &str) -> Result<Option<Ino>, ViewError> {
+        descend(&self.layers, self.volume, Ino::ROOT, &components(path))
+    }
+
+    fn has(&self, dir: Ino, name: &str) -> Result<bool, ViewError> {
+        Ok(descend(&self.layers, self.volume, dir, &[name])?.is_some())
+    }
+
+    /// Null if it is missing or malformed. The catalog then serves no table by it.
+    fn document(&self, path: &str) -> Result<Value, ViewError> {
+        let Some(file) = self.find(path)? else { return Ok(Value::Null) };
+        let text = inline_text(&self.layers, self.volume, file)?;
+        Ok(text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default())
+    }
+
+    fn page(&self, search: &TableSearch, ino: Ino) -> Result<TablePage, Fail> {
+        let path = &search.path;
+        let is_names = components(path).last() == Some(&NAMES_DIR);
+        let mut page = TablePage::default();
+        if !is_names && !search.is_bucket && !self.has(ino, NAMES_DIR)? {
+            let own = self.name_of(path)?.map(|name| TableLink { name, ..TableLink::default() }.entry());
+            page.tables.extend(self.link(own.as_ref().unwrap_or(path))?);
+            page.tables.retain(|table| own.is_none() || table.directory == *path);
+            return Ok(page);
+        }
+
+        let listed = entries(&self.layers, self.volume, ino, search.after.as_ref(), PAGE)?;
+        page.next = listed.get(PAGE - 1).map(|(name, _)| Name::parse(name.clone())).transpose()?;
+        for (name, ino) in listed {
+            let below = format!("{path}/{name}");
+            if is_names {
+                page.tables.extend(self.link(&below)?);
+            } else if name == NAMES_DIR || self.has(ino, NAMES_DIR)? {
+                page.below.push(below);
+            }
+        }
+        Ok(page)
+    }
+
+    fn link(&self, entry: &str) -> Result<Option<TableLink>, ViewError> {
+        let Some((namespace, escaped)) = entry_of(entry) else { return Ok(None) };
+        let way = &self.document(entry)?["directory"];
+        let Some(directory) = way.as_str().and_then(|way| follow(namespace, way)) else { return Ok(None) };
+
+        let name = format!("{namespace}/{escaped}");
+        let is_current = self.name_of(&directory)?.as_ref() == Some(&name);
+        Ok(Some(TableLink { name, directory, is_current }))
+    }
+
+    /// The name that the pointer in a directory claims.
+    fn name_of(&self, dir: &str) -> Result<Option<String>, ViewError> {
+        let name = &self.document(&format!("{dir}/{POINTER}"))?["name"];
+        let parts = name["namespace"].as_str().zip(name["table"].as_str());
+        Ok(parts.and_then(|(way, table)| follow(dir, &format!("{way}/{}", escape(table)))))
+    }
+}
