@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::TryStreamExt;
+use rustix::io::Errno;
 use weft_client::fs::Fs;
 use weft_client::{Attr, Kind, Timestamp};
 
@@ -125,7 +126,11 @@ impl Source {
         match self {
             Source::Local(root) => {
                 let path = below(root, path);
-                blocking(move || Ok(rustix::fs::getxattr(&path, name, &mut [0u8; 0]).is_ok())).await
+                let ask = move || match rustix::fs::getxattr(&path, name, &mut [0u8; 0]) {
+                    Err(Errno::NODATA | Errno::NOTSUP) => Ok(false),
+                    found => found.map(|_| true).map_err(std::io::Error::from).at(&path),
+                };
+                blocking(ask).await
             }
             Source::Cluster(root) => {
                 let dir = fs.locate(join(root, path)).await?;
