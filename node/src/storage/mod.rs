@@ -32,7 +32,7 @@ use weft_core::ids::{ChunkId, GroupId, SpaceId};
 use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
 use weft_core::storage::locator::{self, Located, Location};
-use weft_core::storage::{Directory, StorageAsk, StorageReply};
+use weft_core::storage::{Directory, StorageAsk, StorageReply, losses};
 use weft_proto::pb;
 
 pub(crate) use self::directory::CALL_TIMEOUT;
@@ -127,13 +127,25 @@ impl Storage {
         }
 
         let fault = match self.download(space, chunk, location).await? {
-            Ok(data) => return Ok(data),
+            Ok(data) => {
+                if self.is_recorded_lost(space, chunk) {
+                    self.have_checked(space, chunk).await;
+                }
+                return Ok(data);
+            }
             Err(fault) => fault,
         };
         self.have_checked(space, chunk).await;
 
         let object = self.describe_object(space, chunk, location);
         Err(Refusal::offline(format!("{object} is {}: run `weft fsck --deep`", scrub::in_words(fault))))
+    }
+
+    /// According to this node's replica of the group, if it has one.
+    fn is_recorded_lost(&self, space: SpaceId, chunk: ChunkId) -> bool {
+        let group = self.group_of(space).and_then(|id| self.groups.as_ref()?.group(id));
+        let lost = group.and_then(|group| group.read_local(|view| losses::chunks(view, space, true)).ok());
+        lost.is_some_and(|lost| lost.contains(&chunk))
     }
 
     /// Has the leader check an object that seems lost or mended. Otherwise the next scrub does that.

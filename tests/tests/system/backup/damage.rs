@@ -115,6 +115,11 @@ fn damage_that_a_read_or_a_backup_meets_in_a_tier_is_remembered() {
     shell.run(&format!("{FLIP} $(find store -type f -name '*-*-*-*'); weft backup init other"));
     exits(&shell, 3, "weft backup create other");
     assert!(has_problem(&cluster, "tier_objects_lost"));
+
+    cluster.nodes[0].stop();
+    cluster.nodes[0].start();
+    shell.run(&format!("{FLIP} $(find store -type f -name '*-*-*-*'); weft cat /v/f | cmp - f"));
+    assert!(!has_problem(&cluster, "tier_objects_lost"), "it was put back by hand");
 }
 
 #[test]
@@ -173,6 +178,9 @@ fn a_chunk_that_the_cluster_has_lost_stops_no_backup_or_standby_and_is_healed_in
     shell.run("weft fsck --deep; weft dataset verify /v/set@1; weft backup create other");
     there.run("weft site standby --from centre --wait; weft cat /v/set/1/part | cmp - $OLD/d/part");
     standby.wait_healthy();
+
+    there.run("weft site failover centre --accept-loss");
+    assert!(!has_problem(&standby, "chunks_lost"), "the record of the loss has ended");
 }
 
 #[test]
