@@ -6,7 +6,7 @@ import subprocess
 import pytest
 import requests
 from conftest import Gateway, Server, new_key, unique, wait_until
-from lake import Lake, create, failure, numbers, rows
+from lake import Lake, create, delete_first_row, failure, numbers, rows
 from pyarrow import fs
 from pyiceberg import exceptions
 from pyiceberg.types import StringType
@@ -41,6 +41,8 @@ def test_namespaces_nest_and_take_any_name(lake):
         catalog.drop_namespace("sales")
     with pytest.raises(exceptions.BadRequestError, match="230 bytes"):
         catalog.create_namespace("n" * 231)
+    with pytest.raises(exceptions.BadRequestError, match="no URL"):
+        create(catalog, name=("sales", ".."))
 
 
 def test_a_name_is_never_given_the_files_of_another_table(lake):
@@ -200,8 +202,11 @@ def test_policies_hold_for_tables_and_their_copies(lake, tmp_path):
 
     catalog.create_namespace("open")
     create(catalog, name="open.t")
-    with pytest.raises(exceptions.ForbiddenError, match=f"policy {name}"):
-        catalog.rename_table("open.t", "sales.t")
+    catalog.rename_table("open.t", "sales.t")
+    assert may_read(lake, reads, name, "sales/t") and not may_read(lake, denied, name, "sales/t")
+    with pytest.raises(exceptions.ForbiddenError, match="under a policy"):
+        catalog.rename_table("sales.t", "open.t")
+    assert not catalog.list_tables("open") and catalog.table_exists("sales.t")
 
     lake.weft("key", "revoke", reads["access_key"])
     wait_until(lambda: lake.call("GET", f"{name}/namespaces", reads).status_code == 401)
@@ -267,6 +272,8 @@ def test_a_namespace_governs_the_tables_that_were_renamed_into_it(lake, tmp_path
         catalog.create_namespace(namespace)
     create(catalog, 1, name="staging.pay")
     catalog.rename_table("staging.pay", "sales.eu.pay")
+    create(catalog, 1, name="sales.lent")
+    catalog.rename_table("sales.lent", "open.lent")
 
     for table in ("cloned", "purged"):
         create(catalog, 2, name=f"staging.{table}")
@@ -278,11 +285,10 @@ def test_a_namespace_governs_the_tables_that_were_renamed_into_it(lake, tmp_path
 
     assert "/staging/purged" in warnings("policy", "attach", name, f"/{name}/sales")
     assert f"/{name}/staging/purged" in lake.weft("policy", "show", name), "a snapshot is governed by its paths"
-    assert is_governed(f"/{name}/staging/pay") and is_governed(f"/{name}-clone/staging/cloned")
+    assert is_governed(f"/{name}/staging/pay") and is_governed(f"/{name}-clone/sales/cloned")
     assert not is_governed(f"/{name}/staging/cloned")
     assert "renamed into" in warnings("audit", "--path", f"/{name}/sales")
 
-    catalog.rename_table("sales.eu.pay", "open.pay")
     (tmp_path / "f").write_text("f")
     lake.weft("model", "publish", tmp_path / "f", f"/{name}/model", "--input", f"/{name}/open")
     assert is_governed(f"/{name}/model/1")
@@ -299,10 +305,15 @@ def test_a_governor_covers_tables_that_it_may_not_read_also_in_a_deleted_clone(l
     catalog.purge_table("sales.earlier")
     catalog.rename_table("staging.live", "sales.live")
 
+    catalog.rename_table("staging.cloned", "sales.cloned")
+    lake.weft("snapshot", "create", f"{name}@gone")
+    lake.weft("volume", "clone", f"{name}@gone", f"{name}-clone")
+    lake.weft("volume", "flatten", f"{name}-clone")
+    lake.weft("snapshot", "delete", f"{name}@gone")
+    catalog.rename_table("sales.cloned", "staging.cloned")
+
     lake.weft("snapshot", "create", f"{name}@then")
     lake.weft("snapshot", "rollback", f"{name}@then", "--keep", f"{name}-kept")
-    lake.weft("volume", "clone", f"{name}@then", f"{name}-clone")
-    lake.catalog(f"{name}-clone").rename_table("staging.cloned", "sales.cloned")
     lake.weft("volume", "delete", f"{name}-clone", "--yes")
 
     lake.weft("policy", "create", f"{name}-own", "--read", f"u:{colleague}", "--write", f"u:{colleague}")
@@ -328,26 +339,92 @@ def may_read(lake, key, warehouse, directory):
         return False
 
 
-def test_a_renamed_table_has_the_shares_of_its_namespace(lake, tmp_path):
-    (member, members), (outsider, outsiders) = (user(lake, tmp_path, uid) for uid in (2011, 2012))
+@pytest.mark.parametrize("first", ["sales", "staging"])
+def test_a_share_moves_a_renamed_table_into_its_namespace(lake, tmp_path, first):
+    colleague, key = user(lake, tmp_path, 2011 + (first == "sales"))
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    before = create(catalog, 1, name="staging.pay").metadata_location
+    catalog.rename_table("staging.pay", "sales.pay")
+    assert catalog.load_table("sales.pay").metadata_location == before, "nothing is restricted"
+    lake.weft("snapshot", "create", f"{name}@open")
+
+    assert "have moved" in warnings("share", f"/{name}/{first}", "--with", f"u:{colleague}")
+    assert numbers(catalog.load_table("sales.pay")) == [1] and may_read(lake, key, name, "sales/pay")
+
+    lake.weft("share", f"/{name}/sales", "--with", f"u:{colleague}", "--with", "others", "--remove")
+    lake.weft("snapshot", "rollback", f"{name}@open")
+    assert numbers(catalog.load_table("sales.pay")) == [1]
+    assert not may_read(lake, key, name, "sales/pay") and "staging/pay" not in lake.files(name)
+
+
+def test_a_rename_between_restricted_namespaces_moves_the_table(lake, tmp_path):
+    (author, authors), (reader, readers) = (user(lake, tmp_path, uid) for uid in (2013, 2014))
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    lake.weft("share", f"/{name}/sales", "--with", "others", "--remove")
+    lake.weft("share", f"/{name}/sales", "--with", f"u:{reader}")
+    lake.weft("share", f"/{name}/staging", "--with", f"u:{author}", "--with", f"u:{reader}", "--write")
+    table = create(lake.catalog(name, authors), 1, 2, name="staging.pay")
+    delete_first_row(table)
+
+    with pytest.raises(exceptions.ForbiddenError, match=f"u:{reader} could do more"):
+        catalog.rename_table("staging.pay", "sales.wages")
+    lake.weft("cp", "-r", f"/{name}/staging/pay", f"/{name}/old")
+    with pytest.raises(exceptions.BadRequestError, match="weft mv"):
+        catalog.register_table("sales.old", table.metadata_location.replace("/staging/pay/", "/old/"))
+    lake.weft("rm", "-r", f"/{name}/old")
+
+    lake.weft("share", f"/{name}/staging/pay/.", "--with", f"u:{reader}", "--remove")
+    catalog.rename_table("staging.pay", "sales.wages")
+    assert (catalog.list_tables("staging"), catalog.list_tables("sales")) == ([], [("sales", "wages")])
+    assert numbers(lake.catalog(name, readers).load_table("sales.wages")) == [2]
+    assert not may_read(lake, authors, name, "sales/wages") and "staging/pay" not in lake.files(name)
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+@pytest.mark.parametrize("old_name", ["staging.pay", "sales.wages"])
+def test_an_interrupted_move_leaves_a_table_one_name(lake, tmp_path, old_name, has_moved):
     name, catalog = lake.warehouse()
     catalog.create_namespace("staging")
     create(catalog, 1, name="staging.pay")
+    entry = {"directory": "wages"}
+    if old_name == "sales.wages":
+        catalog.rename_table("staging.pay", old_name)
+        entry["former"] = "../staging/pay"
 
-    def share(namespace, grantee, *flags):
-        lake.weft("share", f"/{name}/{namespace}", "--with", grantee, *flags)
-        return [may_read(lake, key, name, "staging/pay") for key in (members, outsiders)]
+    pointer = json.loads(lake.weft("cat", f"/{name}/staging/pay/.weft-table.json"))
+    pointer["moving"] = {"to": "/sales/wages", "name": {"namespace": "..", "table": "wages"}}
+    for path, document in (("sales/.iceberg/wages.table", entry), ("staging/pay/.weft-table.json", pointer)):
+        (tmp_path / "f").write_text(json.dumps(document))
+        lake.weft("put", tmp_path / "f", f"/{name}/{path}")
+    if has_moved:
+        lake.weft("mv", f"/{name}/staging/pay", f"/{name}/sales/wages")
 
-    share("sales", f"u:{member}")
-    assert share("sales", "others", "--remove") == [True, True]
-    catalog.rename_table("staging.pay", "sales.pay")
-    assert share("staging", f"u:{outsider}", "--write") == [True, False]
+    expected = "sales.wages" if has_moved else old_name
+    assert [".".join(each) for each in catalog.list_tables("staging") + catalog.list_tables("sales")] == [expected]
+    catalog.load_table(expected).append(rows(2))
+    assert numbers(catalog.load_table(expected)) == [1, 2]
 
-    assert share("sales", f"u:{outsider}", "--write") == [True, True]
-    lake.catalog(name, outsiders).load_table("sales.pay").append(rows(2))
-    assert share("sales", f"u:{member}", "--remove") == [False, True]
-    assert share("sales", f"u:{outsider}", "--remove") == [False, False]
-    assert numbers(catalog.load_table("sales.pay")) == [1, 2]
+
+def test_a_share_of_one_table_reaches_it_through_the_catalog(lake, tmp_path):
+    colleague, key = user(lake, tmp_path, 2015)
+    name = unique()
+    lake.weft("volume", "create", name)
+    lake.weft("share", f"/{name}", "--with", "others", "--remove")
+    lake.weft("share", f"/{name}", "--with", f"g:{name}", "--write")
+    catalog = lake.catalog(name)
+    catalog.create_namespace("sales")
+    create(catalog, 1, location=f"s3://{name}/sales/orders-0f3a")
+    create(catalog, 2, name="sales.other")
+
+    lake.weft("share", f"/{name}/sales/orders-0f3a", "--with", f"u:{colleague}", "--write")
+    theirs = lake.catalog(name, key)
+    theirs.load_table("sales.orders").append(rows(3))
+    lake.weft("snapshot", "create", f"{name}@then")
+    assert numbers(lake.catalog(f"{name}@then", key).load_table("sales.orders")) == [1, 3]
+    with pytest.raises(exceptions.ForbiddenError):
+        theirs.load_table("sales.other")
 
 
 @pytest.mark.parametrize("swap_comes_first", [False, True])

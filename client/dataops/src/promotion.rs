@@ -10,6 +10,7 @@ use weft_client::{Client, Epoch, Promotion, Snapshot, SwappedSettings, Volume};
 use crate::catalog::Catalog;
 use crate::error::Result;
 use crate::governance::{below, tenants};
+use crate::iceberg::outlying::gather_all;
 use crate::iceberg::promotion::keep_governed;
 
 const ALIASES_UNKNOWN: &str = "protected aliases may have moved";
@@ -106,7 +107,10 @@ async fn keep_unshared(fs: &Fs, promotion: &Promotion) -> Result<Vec<String>> {
     if let Some(former) = replaced_by(fs.client(), &promotion.volume).await? {
         has_lost_shares |= promotion.volume.keep_unshared(&former).await?;
     }
-    Ok(if has_lost_shares { vec![SHARES_LOST.into()] } else { Vec::new() })
+    if !has_lost_shares {
+        return Ok(Vec::new());
+    }
+    Ok([vec![SHARES_LOST.into()], Box::pin(gather_all(fs, &promotion.volume)).await?].concat())
 }
 
 /// Before the swap, so that no table is ever open under a governed name.

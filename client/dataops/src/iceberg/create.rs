@@ -15,7 +15,7 @@ use super::table::{Listing, Loaded, Next, is_in_place, now_ms, uuid};
 use super::{TableName, Warehouse, releases};
 use crate::dir::Dir;
 use crate::error::At;
-use crate::path::{components, join, split};
+use crate::path::{components, is_within, join, split};
 use crate::random;
 
 /// The keys of a view hold a location twice, and have at most 1,024 bytes.
@@ -42,7 +42,7 @@ impl Warehouse {
 
         let path = match &request.location {
             Some(location) => self.path_in(&namespace, location)?,
-            None => self.default_path(&namespace, &name).await?,
+            None => self.default_path(&namespace, &name.name).await?,
         };
         let metadata = request.metadata(uuid.clone(), &self.url(&path), now_ms()).map_err(invalid)?;
 
@@ -54,7 +54,7 @@ impl Warehouse {
         }
 
         self.check_free(&dir, owns_directory).await?;
-        self.check_policies(&dir, &namespace, &name.name).await?;
+        self.check_policies(&dir, None, &namespace, &name.name).await?;
         if owns_directory {
             let set = dir.volume.set_xattr(dir.fs.cred(), dir.attr.ino, staged_xattr(), uuid.into(), XattrMode::Set);
             set.await.at(self.cluster_path(&dir))?;
@@ -94,6 +94,13 @@ impl Warehouse {
         self.directory(table_path).await?.ok_or_else(misplaced)?;
         let dir = self.make_table_dir(table_path).await?;
         self.check_free(&dir, false).await?;
+        if !is_within(&dir.path, &namespace.dir.path) && !self.may_lie_outside(&dir, &namespace).await? {
+            let [from, to] = [&dir, &namespace.dir].map(|dir| self.cluster_path(dir));
+            return Err(invalid(format!(
+                "the shares and policies of {to} would not hold for {from}: move that directory there with `weft mv`, \
+                 and register its metadata file at the new URL"
+            )));
+        }
 
         let files = self.files(&dir);
         let previous = path[table_path.len() + 1..].to_string();
@@ -119,6 +126,9 @@ impl Warehouse {
     /// The namespace of a name that is free.
     pub(super) async fn namespace_for(&self, name: &TableName) -> Result<Namespace> {
         releases::check_writable(&name.namespace)?;
+        if [".", ".."].contains(&name.name.as_str()) {
+            return Err(invalid("a table cannot be called . or .., since no URL could name it"));
+        }
         let namespace = self.namespace(&name.namespace).await?;
         self.check_name_free(&namespace, name).await?;
         Ok(namespace)
@@ -133,31 +143,30 @@ impl Warehouse {
 
     async fn add(&self, namespace: &Namespace, name: &TableName, candidate: Candidate) -> Result<Loaded> {
         let Candidate { dir, metadata, previous, owns_directory } = candidate;
-        self.check_policies(&dir, namespace, &name.name).await?;
+        self.check_policies(&dir, None, namespace, &name.name).await?;
 
         let lock = namespace.lock(&name.namespace).await?;
         self.check_name_free(namespace, name).await?;
         let revision = self.check_free(&dir, owns_directory).await?;
-        namespace.put_entry(&name.name, &dir, &lock).await?;
-        self.confine(&dir, namespace).await?;
+        namespace.put_entry(&name.name, &dir.path, None, &lock).await?;
 
         let mut pointer = Pointer::new(previous);
-        pointer.name = Some(namespace.name_for(&dir, &name.name));
+        pointer.name = Some(namespace.name_for(&dir.path, &name.name));
         pointer.owns_directory = owns_directory && revision.is_none();
         let stored = self.store(Next { dir: &dir, pointer, revision, listing: Listing::Add }, metadata, None).await?;
         stored.ok_or_else(|| self.taken(&dir.path))
     }
 
     /// The directory with the table's name, unless that has the files of a renamed or dropped one.
-    async fn default_path(&self, namespace: &Namespace, name: &TableName) -> Result<String> {
-        let escaped = escape(&name.name)?;
+    pub(super) async fn default_path(&self, namespace: &Namespace, name: &str) -> Result<String> {
+        let escaped = escape(name)?;
         let path = join(&namespace.dir.path, &escaped);
         let is_free = match namespace.dir.subdirectory(&escaped).await? {
             Some(dir) => Box::pin(clear(&dir)).await.unwrap_or(false),
             None => crate::error::optional(self.root.fs.symlink_metadata(&path).await).is_ok_and(|it| it.is_none()),
         };
 
-        let path = if is_free { path } else { format!("{path}-{:08x}", random::unique() as u32) };
+        let path = if is_free { path } else { with_suffix(&path) };
         self.check_path(&path).map(|()| path)
     }
 
@@ -252,6 +261,10 @@ async fn clear(dir: &Dir) -> crate::Result<bool> {
         dir.fs.remove_dir(path).await?;
     }
     Ok(true)
+}
+
+pub(super) fn with_suffix(path: &str) -> String {
+    format!("{path}-{:08x}", random::unique() as u32)
 }
 
 fn staged_xattr() -> XattrName {

@@ -5,7 +5,8 @@
 //!   mirror, a backup or a policy has all of a table, or none of it.
 //! - No URL that the catalog returns lies outside the directory that was asked for, since engines delete files
 //!   themselves. A table that is found at another URL than its metadata says is relocated first.
-//! - A table is created, changed, renamed and dropped by one compare-and-swap of its pointer.
+//! - A table is created, changed, renamed and dropped by one compare-and-swap of its pointer, or by one move of its
+//!   directory.
 
 mod commit;
 pub(crate) mod cover;

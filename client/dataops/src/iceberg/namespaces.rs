@@ -2,18 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
+use weft_client::fs::Fs;
 use weft_client::{Attr, Expect, Kind};
+use weft_core::access::guard::tables::TableSearch;
 pub(crate) use weft_core::access::guard::tables::{ENTRY_SUFFIX, NAMES_DIR, entry_of};
 
 use super::error::{Error, Result, invalid};
+use super::files::Files;
 use super::names::{self, TableName, escape, namespace_path, unescape};
 use super::pointer::{POINTER, Pointer};
 use super::{Warehouse, releases};
 use crate::dir::{Dir, encode};
+use crate::error::At;
 use crate::path::split;
-use crate::release::FileLock;
+use crate::release::{FileLock, Source};
 
 pub(crate) const PROPERTIES: &str = "namespace.json";
 /// Its holder gives out names in the namespace, or drops it.
@@ -33,12 +38,22 @@ struct Stored {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Entry {
     /// The way from the namespace to the table's directory. It is relative, so a copy never leads to its origin.
-    pub(crate) directory: String,
+    directory: String,
+    /// The way to where the table is until its directory has moved.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    former: Option<String>,
 }
 
 impl Entry {
-    pub(crate) fn decode(json: &[u8]) -> std::result::Result<Entry, String> {
-        serde_json::from_slice(json).map_err(|error| error.to_string())
+    /// The way from a namespace to the directory that the entry with this escaped name leads to.
+    pub(crate) async fn way(fs: &Fs, namespace: &Source, escaped: &str) -> crate::Result<String> {
+        let decode = |json: Bytes| serde_json::from_slice::<Entry>(&json).map_err(|error| error.to_string());
+        let entries = Files::new(fs, namespace.below(NAMES_DIR));
+        let Entry { directory, former } = entries.decode(&format!("{escaped}{ENTRY_SUFFIX}"), decode).await?;
+        match former {
+            Some(former) if namespace.find(fs, &directory).await?.is_none() => Ok(former),
+            _ => Ok(directory),
+        }
     }
 }
 
@@ -54,6 +69,7 @@ pub struct PropertyChanges {
     pub missing: Vec<String>,
 }
 
+#[derive(Clone)]
 pub(super) struct Namespace {
     pub(super) dir: Dir,
     names: Dir,
@@ -65,8 +81,8 @@ pub(super) struct Found {
     pub(super) pointer: Pointer,
     /// That of the pointer's file.
     pub(super) revision: Attr,
-    /// That of the entry in the namespace.
-    entry_revision: Attr,
+    /// That of the entry in the namespace, if the caller may read it.
+    entry_revision: Option<Attr>,
 }
 
 impl Warehouse {
@@ -196,15 +212,39 @@ impl Warehouse {
     pub(super) async fn find_in(&self, namespace: &Namespace, name: &str) -> Result<Option<Found>> {
         let entry = namespace.names.unreported().read_revision::<Entry>(&entry_name(name)?).await?;
         let Some((entry, entry_revision)) = entry else { return Ok(None) };
-        let Some(path) = names::follow(&namespace.dir.path, &entry.directory) else { return Ok(None) };
-        let Some(dir) = self.directory(&path).await? else { return Ok(None) };
+        let ways = [Some(&entry.directory), entry.former.as_ref()];
+        for path in ways.into_iter().flatten().filter_map(|way| names::follow(&namespace.dir.path, way)) {
+            if let Some(found) = self.find_at(namespace, name, &path).await? {
+                return Ok(Some(Found { entry_revision: Some(entry_revision), ..found }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// For a user who has a share of the table alone, and may not read the names of its namespace.
+    pub(super) async fn find_shared(&self, table: &TableName) -> Result<Option<(Namespace, Found)>> {
+        let Some(dir) = self.directory(&namespace_path(&table.namespace)?).await? else { return Ok(None) };
+        let Some(names) = dir.subdirectory(NAMES_DIR).await? else { return Ok(None) };
+
+        let bucket = self.path_in_volume().await?;
+        let entry = format!("{bucket}{}/{}", names.path, entry_name(&table.name)?);
+        let search = TableSearch::new((!dir.volume.is_live()).then(|| dir.volume.epoch()), &entry);
+        let links = Box::pin(dir.fs.client().tables(dir.fs.cred(), dir.volume.info(), search)).await.at(&names.path)?;
+        let Some(path) = links.first().and_then(|link| link.directory.strip_prefix(bucket)) else { return Ok(None) };
+
+        let namespace = Namespace { dir, names };
+        Ok(self.find_at(&namespace, &table.name, path).await?.map(|found| (namespace, found)))
+    }
+
+    async fn find_at(&self, namespace: &Namespace, name: &str, path: &str) -> Result<Option<Found>> {
+        let Some(dir) = self.directory(path).await? else { return Ok(None) };
         let Some((pointer, revision)) = dir.unreported().read_revision::<Pointer>(POINTER).await? else {
             return Ok(None);
         };
 
-        let pointer = pointer.checked(&self.url(&path))?;
-        let is_named = pointer.name == Some(namespace.name_for(&dir, name));
-        Ok(is_named.then_some(Found { dir, pointer, revision, entry_revision }))
+        let pointer = pointer.checked(&self.url(path))?;
+        let is_named = pointer.name == Some(namespace.name_for(&dir.path, name));
+        Ok(is_named.then_some(Found { dir, pointer, revision, entry_revision: None }))
     }
 
     /// Whether a name leads to the directory with this pointer. None does to a copy.
@@ -223,11 +263,11 @@ impl Warehouse {
 
     /// Tidies up after a table has lost its name. Another may have taken that since.
     pub(super) async fn remove_entry(&self, namespace: &Namespace, name: &str, former: &Found) {
-        let Ok(entry) = entry_name(name) else { return };
+        let (Ok(entry), Some(revision)) = (entry_name(name), &former.entry_revision) else { return };
         if self.has_own_policy(&former.dir, &namespace.dir).await {
             return;
         }
-        if let Err(error) = namespace.names.remove_revision(&entry, &former.entry_revision).await {
+        if let Err(error) = namespace.names.remove_revision(&entry, revision).await {
             tracing::debug!(%error, "an entry without a table stays");
         }
     }
@@ -256,15 +296,24 @@ impl Namespace {
         self.names.entry(PROPERTIES).await?.map(|_| lock).ok_or_else(|| no_namespace(shown))
     }
 
-    pub(super) fn name_for(&self, table: &Dir, name: &str) -> super::pointer::Name {
-        super::pointer::Name { namespace: names::relative(&table.path, &self.dir.path), table: name.into() }
+    pub(super) fn name_for(&self, dir: &str, name: &str) -> super::pointer::Name {
+        super::pointer::Name { namespace: names::relative(dir, &self.dir.path), table: name.into() }
     }
 
     /// The caller holds the lock, and has found the name free. It takes effect with the table's pointer.
-    pub(super) async fn put_entry(&self, name: &str, table: &Dir, _lock: &FileLock) -> Result<()> {
-        let entry = Entry { directory: names::relative(&self.dir.path, &table.path) };
+    pub(super) async fn put_entry(&self, name: &str, dir: &str, former: Option<&str>, _lock: &FileLock) -> Result<()> {
+        let way = |path| names::relative(&self.dir.path, path);
+        let entry = Entry { directory: way(dir), former: former.map(way) };
         self.names.put(&entry_name(name)?, encode(&entry), None, Expect::Any).await?;
         Ok(())
+    }
+
+    /// Undoes [`Namespace::put_entry`] for a name that no table has got. It counts as absent even if this fails.
+    pub(super) async fn withdraw_entry(&self, name: &str, former: Option<String>, lock: &FileLock) -> Result<()> {
+        match former {
+            Some(dir) => self.put_entry(name, &dir, None, lock).await,
+            None => Ok(self.names.remove(&entry_name(name)?).await?),
+        }
     }
 
     /// Where the entry of a free name leads, if it has stayed.

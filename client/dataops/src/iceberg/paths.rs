@@ -4,8 +4,8 @@ use weft_client::fs::Fs;
 
 use super::files::Files;
 use super::names::{escape, follow, unescape};
-use super::namespaces::{ENTRY_SUFFIX, Entry, NAMES_DIR};
-use crate::error::{At, Error, Result, visible};
+use super::namespaces::{Entry, NAMES_DIR};
+use crate::error::{At, Error, Result, optional, visible};
 use crate::path::{canonicalize, join, normalize, split};
 use crate::release::Source;
 
@@ -80,13 +80,8 @@ impl NamePath {
 
     /// The directory of the table with this name, unless that is at the path itself.
     async fn follow_entry(&self, fs: &Fs) -> Result<Option<Source>> {
-        let entries = Files::new(fs, self.namespace.below(NAMES_DIR));
-        let entry = escape(&self.name).unwrap_or_default() + ENTRY_SUFFIX;
-        if entries.size(&entry).await?.is_none() {
-            return Ok(None);
-        }
-
-        let way = entries.decode(&entry, |bytes| Entry::decode(&bytes)).await?.directory;
+        let escaped = escape(&self.name).unwrap_or_default();
+        let Some(way) = optional(Entry::way(fs, &self.namespace, &escaped).await)? else { return Ok(None) };
         if way == self.given {
             return Ok(None);
         }

@@ -10,7 +10,7 @@ const FORMAT: u32 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Pointer {
-    format: u32,
+    pub(super) format: u32,
     /// The path of the metadata file in the directory.
     pub(crate) metadata: String,
     /// `None` in a release without its namespace.
@@ -22,6 +22,16 @@ pub(crate) struct Pointer {
     /// The version of a release for which the table was relocated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) version: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) moving: Option<Move>,
+}
+
+/// The name that a table has as soon as its directory is at another path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Move {
+    /// From the bucket.
+    pub(super) to: String,
+    pub(super) name: Name,
 }
 
 /// A namespace's entry counts only if the table that it leads to has this link back to it.
@@ -34,11 +44,11 @@ pub(crate) struct Name {
 
 impl Pointer {
     pub(crate) fn new(metadata: String) -> Pointer {
-        Pointer { format: FORMAT, metadata, name: None, owns_directory: false, version: None }
+        Pointer { format: FORMAT, metadata, name: None, owns_directory: false, version: None, moving: None }
     }
 
     /// `shown` names the table's directory.
-    pub(crate) fn checked(self, shown: &str) -> Result<Pointer> {
+    pub(crate) fn checked(mut self, shown: &str) -> Result<Pointer> {
         if self.format > FORMAT {
             return Err(Error::NewerFormat(format!(
                 "{shown}/{POINTER} has format {}: install a newer weft",
@@ -47,6 +57,9 @@ impl Pointer {
         }
         if self.metadata.split('/').any(|part| matches!(part, "" | "." | "..")) {
             return Err(Error::Corrupt(format!("{shown}/{POINTER} names a file outside its directory")));
+        }
+        if let Some(done) = self.moving.take_if(|moving| shown.trim_end_matches('/').ends_with(&moving.to)) {
+            self.name = Some(done.name);
         }
         Ok(self)
     }

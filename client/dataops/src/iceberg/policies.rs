@@ -1,16 +1,17 @@
-//! Policies and permissions are on directories, and a table stays in its own. So a name is given only to a table whose
-//! directory has the policies that the name had, or would have at its own place, and admits no more than its namespace.
+//! Policies and permissions are on directories. So a name is given only to a table whose directory has the policies that
+//! the name had, or would have at its own place.
+
+use weft_client::Ino;
+use weft_client::site::ROOT_VOLUME;
 
 use super::Warehouse;
 use super::error::{Error, Result, invalid};
 use super::names::escape;
 use super::namespaces::Namespace;
-use super::view::volume_root;
 use crate::dir::Dir;
 use crate::error::At;
 use crate::governance::{inspect_all, strict};
 use crate::path::{is_within, join, overlap};
-use crate::sharing;
 
 impl Warehouse {
     /// An older cluster cannot tell a governor where names lead.
@@ -23,22 +24,42 @@ impl Warehouse {
         Ok(())
     }
 
-    /// Precedes giving a table a name in a namespace that may not hold its directory.
-    pub(super) async fn confine(&self, table: &Dir, namespace: &Namespace) -> Result<()> {
-        Box::pin(sharing::confine(&table.fs, &table.path, &namespace.dir.path)).await.map_err(|error| {
-            if !error.is_denied() {
-                return error.into();
+    /// Whether a table can have a name in a namespace that does not hold its directory: nothing restricts one more than
+    /// the other, and a later share, policy or rollback would find it.
+    pub(super) async fn may_lie_outside(&self, table: &Dir, namespace: &Namespace) -> Result<bool> {
+        if !self.cluster.client().is_authenticated() {
+            return Ok(true);
+        }
+        let volume = &self.root.volume;
+        let is_whole = self.root.attr.ino == Ino::ROOT || volume.info().name == ROOT_VOLUME;
+        let is_guarded = volume.attachments(self.root.fs.cred()).await.at(&self.path)?.is_some();
+        let map = self.cluster.client().cluster_map();
+        let is_clone =
+            map.volumes.iter().any(|other| other.space == volume.info().space && other.slot < volume.info().slot);
+        if !is_whole || is_guarded || is_clone {
+            return Ok(false);
+        }
+
+        let mut all = Vec::new();
+        for path in [&table.path, &namespace.dir.path] {
+            for (end, _) in format!("{path}/").match_indices('/').skip(1) {
+                all.push(self.root.fs.metadata(&path[..end]).await?);
             }
-            let why = format!(
-                "the table's files are in {}, which admits users whom the namespace does not: have the owner of that \
-                 directory do this, or end its other shares",
-                self.cluster_path(table)
-            );
-            crate::Error::Denied(why).into()
-        })
+        }
+        let own = &table.attr;
+        let are_open = all.iter().all(|dir| dir.mode & 0o077 == 0o055);
+        let are_alike = all.iter().all(|dir| (dir.mode, dir.uid, dir.gid) == (own.mode, own.uid, own.gid));
+        Ok((are_open || are_alike) && all.iter().all(|dir| dir.acl.is_none() && dir.default_acl.is_none()))
     }
 
-    pub(super) async fn check_policies(&self, table: &Dir, namespace: &Namespace, name: &str) -> Result<()> {
+    /// With `to`, for a directory that is about to move there.
+    pub(super) async fn check_policies(
+        &self,
+        table: &Dir,
+        to: Option<&str>,
+        namespace: &Namespace,
+        name: &str,
+    ) -> Result<()> {
         if !self.cluster.client().is_authenticated() {
             return Ok(());
         }
@@ -54,9 +75,10 @@ impl Warehouse {
         let places = [Some(join(&namespace.dir.path, escaped)), namespace.former_path(name).await?];
         let mut needed = self.attached().await?;
         needed.retain(|(path, _)| {
-            !is_within(path, &table.path) && places.iter().flatten().any(|place| overlap(path, place))
+            let holds = is_within(path, &table.path) || to.is_some_and(|to| overlap(path, to));
+            !holds && places.iter().flatten().any(|place| overlap(path, place))
         });
-        needed.push((expected.path, inherited.policies.clone()));
+        needed.extend(to.is_none().then(|| (expected.path, inherited.policies.clone())));
 
         let mut needed = needed.iter().flat_map(|(path, policies)| policies.iter().map(move |policy| (path, policy)));
         let Some((path, policy)) = needed.find(|(_, policy)| !present.policies.contains(policy)) else { return Ok(()) };
@@ -82,7 +104,7 @@ impl Warehouse {
             return Ok(all);
         }
 
-        let bucket = &self.path[volume_root(&self.cluster, &self.path).await?.len()..];
+        let bucket = self.path_in_volume().await?;
         let inside =
             |(path, policies): (String, _)| is_within(&path, bucket).then(|| (path[bucket.len()..].into(), policies));
         Ok(all.into_iter().filter_map(inside).collect())

@@ -1,34 +1,141 @@
-//! Renaming a table. Its directory stays where it is, so running jobs are not disturbed.
+//! Renaming a table. Its directory stays where it is if it can, so that running jobs are not disturbed. Otherwise it moves
+//! into the new namespace, whose shares and policies then hold for it as for any other directory.
 
-use super::error::Result;
+use weft_client::Refusal;
+
+use super::create::with_suffix;
+use super::error::{Error, Result};
+use super::format::{Naming, Relocation};
+use super::namespaces::{Found, Namespace};
+use super::pointer::{Move, Pointer};
+use super::rewriter::{Rewriter, Sink};
 use super::table::{Listing, swap_pointer};
 use super::{TableName, Warehouse, releases};
+use crate::dir::Dir;
+use crate::path::{is_within, split};
+use crate::release::FileLock;
+use crate::sharing;
+
+/// A name in a namespace whose lock is held.
+#[derive(Clone, Copy)]
+pub(super) struct Locked<'a> {
+    pub(super) namespace: &'a Namespace,
+    pub(super) name: &'a str,
+    pub(super) lock: &'a FileLock,
+}
 
 impl Warehouse {
     /// Gives a table another name, in any namespace of the warehouse.
     pub async fn rename(&self, from: &TableName, to: &TableName) -> Result<()> {
         releases::check_writable(&from.namespace)?;
-        self.find(from).await?;
+        let (source, _) = self.find(from).await?;
         let target = self.namespace_for(to).await?;
 
+        // All renames take the locks in the order of their paths.
+        let earlier = if source.dir.path < target.dir.path { Some(source.lock(&from.namespace).await?) } else { None };
         let lock = target.lock(&to.namespace).await?;
+        let later = if source.dir.path > target.dir.path { Some(source.lock(&from.namespace).await?) } else { None };
         self.check_name_free(&target, to).await?;
-        loop {
-            let (source, found) = self.find(from).await?;
-            self.check_policies(&found.dir, &target, &to.name).await?;
-            target.put_entry(&to.name, &found.dir, &lock).await?;
-            self.confine(&found.dir, &target).await?;
 
-            let mut pointer = found.pointer.clone();
-            pointer.name = Some(target.name_for(&found.dir, &to.name));
-            if swap_pointer(&found.dir, &pointer, Some(found.revision.clone())).await? {
-                drop(lock);
-                self.remove_entry(&source, &from.name, &found).await;
-                let table = self.files(&found.dir).metadata(&pointer.metadata).await;
-                let listing = table.map_or(Listing::Keep, |(table, _)| Listing::Update.for_table(&table));
-                self.list(&found.dir, listing).await;
+        let old =
+            Locked { namespace: &source, name: &from.name, lock: earlier.as_ref().or(later.as_ref()).unwrap_or(&lock) };
+        let new = Locked { namespace: &target, name: &to.name, lock: &lock };
+        let found = self.find_locked(old).await?;
+        let is_inside = split(&found.dir.path).0 == target.dir.path
+            || source.dir.path == target.dir.path && is_within(&found.dir.path, &target.dir.path);
+
+        if is_inside || self.may_lie_outside(&found.dir, &target).await? {
+            self.check_policies(&found.dir, None, &target, &to.name).await?;
+            let name = Some(target.name_for(&found.dir.path, &to.name));
+            let change = |pointer| Pointer { name: name.clone(), moving: None, ..pointer };
+            self.enter(new, &found.dir.path, None, self.change_pointer(old, change)).await?;
+        } else {
+            Box::pin(sharing::check_entry(&found.dir, &target.dir, &self.cluster_path(&found.dir))).await?;
+            Box::pin(self.move_table(&found, old, new)).await?;
+        }
+
+        self.remove_entry(&source, &from.name, &found).await;
+        drop((earlier, lock, later));
+        if let Ok((_, Found { dir, pointer, .. })) = self.find(to).await {
+            let table = self.files(&dir).metadata(&pointer.metadata).await;
+            let listing = table.map_or(Listing::Keep, |(table, _)| Listing::Update.for_table(&table));
+            self.list(&dir, listing).await;
+        }
+        Ok(())
+    }
+
+    /// Moves a table's directory into the namespace of `new`, which may be its present name. The move itself is the commit
+    /// point: the entry and the pointer are valid before and after it. Returns the new path.
+    pub(super) async fn move_table(&self, table: &Found, old: Locked<'_>, new: Locked<'_>) -> Result<String> {
+        let from = &table.dir.path;
+        let to = self.default_path(new.namespace, new.name).await?;
+        let to = if from.ends_with(&to) { with_suffix(&to) } else { to };
+        self.check_policies(&table.dir, Some(&to), new.namespace, new.name).await?;
+        self.prepare_files(&table.dir, &table.pointer, &to).await?;
+
+        let moving = Move { to: to.clone(), name: new.namespace.name_for(&to, new.name) };
+        let moved = async {
+            self.change_pointer(old, |pointer| Pointer { moving: Some(moving.clone()), ..pointer }).await?;
+            self.root.fs.rename(from, &to).await.map_err(|error| self.unmoved(error.into(), &table.dir))
+        };
+        let keeps_name = (&old.namespace.dir.path, old.name) == (&new.namespace.dir.path, new.name);
+        self.enter(new, &to, keeps_name.then_some(from), moved).await?;
+
+        // The next load does this too.
+        if let Err(error) = self.change_pointer(new, |pointer| pointer).await {
+            tracing::debug!(%error, "the pointer of a table still announces its move");
+        }
+        Ok(to)
+    }
+
+    /// Writes the files of the relocation that follows a move, so that one which would fail moves nothing.
+    async fn prepare_files(&self, dir: &Dir, pointer: &Pointer, to: &str) -> Result<()> {
+        let files = self.files(dir);
+        let (mut metadata, _share) = files.metadata(&pointer.metadata).await?;
+        let relocation = Relocation::new(&metadata.location, &self.url(to), Naming::Stored);
+        Ok(Box::pin(Rewriter::new(&files, relocation, Sink::Table(dir)).relocate(&mut metadata)).await?)
+    }
+
+    /// Writes the entry that `commit` makes valid.
+    async fn enter(
+        &self,
+        Locked { namespace, name, lock }: Locked<'_>,
+        dir: &str,
+        former: Option<&str>,
+        commit: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        let before = namespace.former_path(name).await?;
+        namespace.put_entry(name, dir, former, lock).await?;
+
+        let committed = Box::pin(commit).await;
+        if matches!(&committed, Err(Error::Other(error)) if !error.is_transient()) {
+            let _ = namespace.withdraw_entry(name, former.map(String::from).or(before), lock).await;
+        }
+        committed
+    }
+
+    async fn change_pointer(&self, table: Locked<'_>, change: impl Fn(Pointer) -> Pointer) -> Result<()> {
+        loop {
+            let Found { dir, pointer, revision, .. } = self.find_locked(table).await?;
+            if swap_pointer(&dir, &change(pointer), Some(revision)).await? {
                 return Ok(());
             }
         }
+    }
+
+    pub(super) async fn find_locked(&self, table: Locked<'_>) -> Result<Found> {
+        let found = self.find_in(table.namespace, table.name).await?;
+        found.ok_or_else(|| Error::NoTable(format!("the table {} has been dropped or renamed", table.name)))
+    }
+
+    fn unmoved(&self, error: crate::Error, dir: &Dir) -> Error {
+        if error.is_transient() {
+            return Error::Unknown(error.to_string());
+        }
+        if error.refusal() != Some(&Refusal::CrossVolume) {
+            return error.into();
+        }
+        let why = "is under a policy that the namespace lacks: have a governor attach it there, or copy the table";
+        crate::Error::Denied(format!("{} {why}", self.cluster_path(dir))).into()
     }
 }

@@ -93,20 +93,23 @@ impl Warehouse {
     }
 
     pub(super) async fn find(&self, name: &TableName) -> Result<(Namespace, Found)> {
-        let missing = || Error::NoTable(format!("there is no table {name}"));
-        let namespace = match self.namespace(&name.namespace).await {
-            Err(Error::NoNamespace(_)) => return Err(missing()),
-            namespace => namespace?,
+        let find = async {
+            let namespace = self.namespace(&name.namespace).await?;
+            Ok(self.find_in(&namespace, &name.name).await?.map(|found| (namespace, found)))
         };
-        let found = match self.find_in(&namespace, &name.name).await {
+        match find.await {
+            Ok(Some(found)) => Ok(found),
+            Ok(None) | Err(Error::NoNamespace(_)) => Err(Error::NoTable(format!("there is no table {name}"))),
             Err(Error::Other(crate::Error::Corrupt(why))) => {
                 let remedy =
                     "`weft rm` of that file drops the table, and its newest metadata file can be registered again";
-                return Err(crate::Error::Corrupt(format!("{why}: {remedy}")).into());
+                Err(crate::Error::Corrupt(format!("{why}: {remedy}")).into())
             }
-            found => found?.ok_or_else(missing)?,
-        };
-        Ok((namespace, found))
+            Err(Error::Other(error)) if error.is_denied() => {
+                Box::pin(self.find_shared(name)).await?.ok_or(Error::Other(error))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Gives a table metadata for the URL at which it is now, unless it has that or another gateway is faster.

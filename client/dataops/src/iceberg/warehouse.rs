@@ -5,7 +5,7 @@ use weft_client::fs::Fs;
 
 use super::error::{Error, Result};
 use super::files::Files;
-use super::view::snapshot_of;
+use super::view::{snapshot_of, volume_root};
 use crate::dir::Dir;
 use crate::path::{components, join};
 
@@ -63,6 +63,12 @@ impl Warehouse {
         Ok(Warehouse { cluster: confined.clone(), path: String::new(), root, url: String::new() })
     }
 
+    /// Opens the directory at `path`, whatever its name. Its URLs are those of the bucket `name`.
+    pub(super) async fn at(fs: &Fs, path: &str, name: &str) -> crate::Result<Warehouse> {
+        let root = Dir::open(&fs.confine(join(path, "")).await?.stay_in_volume(), "/").await?;
+        Ok(Warehouse { cluster: fs.clone(), path: path.into(), root, url: format!("s3://{name}") })
+    }
+
     /// The URL of a directory, by its path from the bucket.
     pub(super) fn url(&self, dir: &str) -> String {
         format!("{}{}", self.url, dir.trim_end_matches('/'))
@@ -101,6 +107,11 @@ impl Warehouse {
                 self.url(&join(&parent.path, name))
             ))),
         }
+    }
+
+    /// The bucket's path from the root of its volume.
+    pub(super) async fn path_in_volume(&self) -> crate::Result<&str> {
+        Ok(&self.path[volume_root(&self.cluster, &self.path).await?.len()..])
     }
 
     pub(super) fn cluster_path(&self, dir: &Dir) -> String {

@@ -8,10 +8,8 @@ use super::grantee::{Resolver, Subject};
 use super::remove::end_absent;
 use super::rights::{Acls, is_open_to_all, is_private};
 use super::tree::{Node, POLICY_HINT, Sample, Walk};
-use super::{Access, Grantee, Report, passage, tables};
+use super::{Access, Grantee, Report, passage};
 use crate::error::{Error, Result};
-use crate::iceberg::outlying;
-use crate::path::is_within;
 use crate::release::private::{Audience, audience};
 
 /// Gives exactly this access to a tree, and to what is created in it later. Needs feature level 12.
@@ -25,23 +23,10 @@ pub async fn share(fs: &Fs, path: &str, with: &[Grantee], access: Access) -> Res
     }
 
     let caller = fs.client().effective_cred(fs.cred())?.uid;
-    let mut grant = Grant { top, subjects, access, caller };
-    let mut skipped = Vec::new();
-    let report = Box::pin(grant.run(fs, &mut skipped)).await?;
-
-    let mut done = Vec::new();
-    for table in Box::pin(outlying::find(fs, &report.path)).await? {
-        if skipped.iter().any(|dir| is_within(&table.name, dir)) {
-            continue;
-        }
-        let shared = async {
-            grant.top = Node::open(fs, &table.directory).await?;
-            Box::pin(grant.run(fs, &mut Vec::new())).await
-        };
-        let shared = Box::pin(shared).await;
-        done.push((table, shared));
-    }
-    tables::include(report, done)
+    let moved = Box::pin(crate::iceberg::outlying::gather(fs, &top.shown())).await?;
+    let grant = Grant { top, subjects, access, caller };
+    let report = Box::pin(grant.run(fs)).await?;
+    Ok(Report { warnings: [moved, report.warnings].concat(), ..report })
 }
 
 struct Grant {
@@ -52,8 +37,7 @@ struct Grant {
 }
 
 impl Grant {
-    /// Adds the entries that it leaves out to `skipped`.
-    async fn run(&self, fs: &Fs, skipped: &mut Vec<String>) -> Result<Report> {
+    async fn run(&self, fs: &Fs) -> Result<Report> {
         let path = self.top.shown();
         let demoted = self.demoted();
         let mut reduced = Box::pin(self.former_writers(fs)).await?;
@@ -81,24 +65,13 @@ impl Grant {
             if attr.kind == Kind::Symlink || is_registry {
                 continue;
             }
-            if attr.kind == Kind::Directory
-                && attr.nlink > 2
-                && let Some(namespace) = Box::pin(outlying::namespace_of(fs, &node.shown())).await?
-                && !is_within(&namespace, &path)
-            {
-                left_out.add(format!("{}: it is a table of the namespace {namespace}", node.shown()));
-                walk.skip(&node);
-                continue;
-            }
             if self.changes_behind_mask(&node) {
-                skipped.push(node.shown());
                 left_out.add(format!("{}: its owner has made it private", node.shown()));
                 walk.note(node.store(fs, &|seen: &Attr| self.masked_acls(&node, seen)).await)?;
                 continue;
             }
             if let Some(why) = self.exclusion(&node, &acls) {
                 left_out.add(format!("{}: {why}", node.shown()));
-                skipped.push(node.shown());
                 walk.skip(&node);
                 continue;
             }

@@ -46,7 +46,6 @@ impl fmt::Display for Grantee {
 }
 
 /// A grantee as ACLs see it.
-#[derive(Clone)]
 pub(super) struct Subject {
     pub(super) name: String,
     pub(super) who: Who,

@@ -3,6 +3,7 @@
 //! A change goes on after an entry that it cannot change, and then fails with a list of those. It can be repeated.
 
 mod administrator;
+mod entry;
 mod grant;
 mod grantee;
 mod hand_over;
@@ -10,10 +11,10 @@ mod passage;
 mod remove;
 mod rights;
 mod show;
-mod tables;
 mod tree;
 
 pub use administrator::as_administrator;
+pub(crate) use entry::check_entry;
 pub use grant::share;
 pub use grantee::Grantee;
 pub use hand_over::{HandOver, hand_over};
@@ -21,7 +22,6 @@ pub(crate) use passage::open_tree;
 pub use remove::unshare;
 use serde::Serialize;
 pub use show::{Share, Sharing, show};
-pub(crate) use tables::confine;
 
 /// What a share allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,10 +9,8 @@ use weft_core::access::{READ, WRITE, Who, owns};
 use super::grantee::{Resolver, Subject};
 use super::rights::{Acls, is_private};
 use super::tree::{Node, POLICY_HINT, Sample, Walk};
-use super::{Grantee, Report, passage, show, tables};
+use super::{Grantee, Report, passage, show};
 use crate::error::{Error, Result};
-use crate::iceberg::outlying;
-use crate::path::split;
 
 /// Ends shares of a tree. The warnings say what still grants access. [`Grantee::Others`] are removed only at the top,
 /// which closes the way to the rest.
@@ -25,20 +23,12 @@ pub async fn unshare(fs: &Fs, path: &str, with: &[Grantee]) -> Result<Report> {
         subjects.push(Box::pin(resolver.for_removal(grantee)).await?);
     }
 
-    // Afterwards the caller may not be allowed to look.
-    let outlying = Box::pin(outlying::find(fs, &top.shown())).await?;
-    let report = Box::pin(remove(fs, &top, subjects.clone())).await;
-
-    let mut done = Vec::new();
-    for table in outlying {
-        let removed = async {
-            tables::confine(fs, &table.directory, split(&table.name).0).await?;
-            Box::pin(remove(fs, &Node::open(fs, &table.directory).await?, subjects.clone())).await
-        };
-        let removed = Box::pin(removed).await;
-        done.push((table, removed));
-    }
-    tables::include(report?, done)
+    // The rest of the share ends even if a table cannot move.
+    let moved = Box::pin(crate::iceberg::outlying::gather(fs, &top.shown())).await;
+    let report = Box::pin(remove(fs, &top, subjects)).await?;
+    let in_part = |error| Error::Denied(format!("the share of {} is removed only in part: {error}", report.path));
+    let moved = moved.map_err(|error| if error.is_transient() { error } else { in_part(error) })?;
+    Ok(Report { warnings: [moved, report.warnings].concat(), ..report })
 }
 
 async fn remove(fs: &Fs, top: &Node, mut subjects: Vec<Subject>) -> Result<Report> {

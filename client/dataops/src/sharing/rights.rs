@@ -56,7 +56,7 @@ impl Acls {
             && self.access.effective(who).is_some_and(|rights| rights & WRITE != 0)
             && let Some(default) = &self.default
         {
-            for reader in named(default) {
+            for reader in default.users().map(Who::User).chain(default.groups().map(Who::Group)) {
                 if self.access.effective(reader).is_none() {
                     self.access = self.access.with_entry(reader, default.effective(reader));
                 }
@@ -68,54 +68,6 @@ impl Acls {
             _ if acl.effective(who).is_some() => acl.with_entry(who, None),
             _ => acl,
         })
-    }
-
-    /// The access that remains if the inode is reached only through the directory `gate`.
-    pub(super) fn behind(mut self, attr: &Attr, gate: &Attr) -> Acls {
-        let outer = Acls::of(gate).access;
-        for barred in outer.users().map(Who::User).filter(|who| outer.effective(*who) == Some(0)) {
-            self.access = self.access.with_entry(barred, Some(0));
-        }
-        if is_open_to_all(gate, Access::Read) {
-            return self;
-        }
-
-        let passing = |who: Who| {
-            let own = outer.effective(who).unwrap_or(0);
-            match who {
-                Who::User(uid) if uid == gate.uid => READ | EXECUTE,
-                Who::Group(gid) if gid == gate.gid => own | outer.effective(Who::OwningGroup).unwrap_or(0),
-                _ => own,
-            }
-        };
-        let is_admitted = |who: Who, rights: u8| rights & (READ | EXECUTE) & !passing(who) == 0;
-
-        let inner = self.access.clone();
-        let groups = inner.groups().map(Who::Group).chain([Who::OwningGroup, Who::Others]);
-        let common = groups.filter_map(|who| inner.effective(who)).fold(0, |all, rights| all | rights);
-        for who in named(&inner) {
-            let rights = inner.effective(who).unwrap_or(0);
-            if !is_admitted(who, rights) {
-                // A user's entry may be what keeps it from the rights of its groups.
-                let is_limit = matches!(who, Who::User(_)) && common & !rights != 0;
-                self.access = self.access.with_entry(who, is_limit.then_some(0));
-            }
-        }
-        if !is_admitted(Who::Group(attr.gid), inner.effective(Who::OwningGroup).unwrap_or(0)) {
-            self.access = self.access.with_entry(Who::OwningGroup, Some(0));
-        }
-
-        // Those who pass keep the rights that they had as others.
-        let others = inner.effective(Who::Others).unwrap_or(0);
-        if !is_admitted(Who::Others, others) {
-            for who in named(&outer).chain([Who::User(gate.uid), Who::Group(gate.gid)]) {
-                if who != Who::User(attr.uid) && is_admitted(who, others) && inner.effective(who).is_none() {
-                    self.access = self.access.with_entry(who, Some(others));
-                }
-            }
-            self.access = self.access.with_entry(Who::Others, Some(0));
-        }
-        self
     }
 
     /// Adds the rights of one entry to another, and removes the first.
@@ -130,10 +82,6 @@ impl Acls {
     pub(super) fn map(self, change: impl Fn(Acl) -> Acl) -> Acls {
         Acls { access: change(self.access), default: self.default.map(change) }
     }
-}
-
-fn named(acl: &Acl) -> impl Iterator<Item = Who> {
-    acl.users().map(Who::User).chain(acl.groups().map(Who::Group))
 }
 
 pub(super) fn is_sealed(attr: &Attr) -> bool {
@@ -166,64 +114,4 @@ fn first_default(dir: &Attr) -> Acl {
     let owning = u16::from(Acls::of(dir).access.effective(Who::OwningGroup).unwrap_or(0));
     let group = if dir.mode & SGID != 0 { owning } else { owning & others };
     Acl::from_mode(0o700 | (group << 3) | others)
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-    use weft_client::{Cred, Ino, Timestamp, VolumeId};
-    use weft_core::access::verdict;
-
-    use super::*;
-
-    fn directory(uid: u32, gid: u32, acl: Acl) -> Attr {
-        let time = Timestamp::default();
-        Attr {
-            volume: VolumeId(1),
-            ino: Ino(2),
-            kind: Kind::Directory,
-            mode: acl.mode(),
-            uid,
-            gid,
-            nlink: 2,
-            size: 0,
-            allocated: 0,
-            rdev: 0,
-            atime: time,
-            mtime: time,
-            ctime: time,
-            btime: time,
-            generation: 0,
-            version: 0,
-            parent: Ino::ROOT,
-            acl: Some(acl),
-            default_acl: None,
-            xattr_list: 0,
-            extension: None,
-        }
-    }
-
-    fn any_directory() -> impl Strategy<Value = Attr> {
-        let who = prop_oneof![(1..4_u32).prop_map(Who::User), (1..4_u32).prop_map(Who::Group)];
-        let entries = prop::collection::vec((who, prop::sample::select(vec![1, 5, 7])), 0..3);
-        (1..4_u32, 1..4_u32, prop::sample::select(vec![0o700, 0o750, 0o755, 0o770]), entries).prop_map(
-            |(uid, gid, mode, entries)| {
-                let add = |acl: Acl, (who, rights)| acl.with_entry(who, Some(rights));
-                directory(uid, gid, entries.into_iter().fold(Acl::from_mode(mode), add))
-            },
-        )
-    }
-
-    proptest! {
-        #[test]
-        fn behind_a_gate_only_the_owner_enters_without_passing_it(inner in any_directory(), gate in any_directory()) {
-            let after = directory(inner.uid, inner.gid, Acls::of(&inner).behind(&inner, &gate).access);
-            for (uid, gid) in (1..5).flat_map(|uid| (1..5).map(move |gid| (uid, gid))) {
-                let may = |dir: &Attr, mask| verdict(&Cred { uid, gid, ..Cred::default() }, dir.into(), mask).is_allowed();
-                prop_assert!(!may(&after, EXECUTE) || uid == inner.uid || may(&gate, EXECUTE));
-                prop_assert!(!may(&after, WRITE) || may(&inner, WRITE));
-            }
-            prop_assert_eq!(Acls::of(&gate).behind(&gate, &gate), Acls::of(&gate));
-        }
-    }
 }

@@ -161,7 +161,7 @@ pub async fn search(fs: &Fs, filter: &Filter) -> Result<Findings> {
         warnings.push(warnings::MIRRORED);
     }
     if let Some(path) = &filter.path
-        && !Box::pin(crate::iceberg::outlying::find(fs, &path::normalize(path)?)).await?.is_empty()
+        && Box::pin(crate::iceberg::outlying::any(fs, &path::normalize(path)?)).await?
     {
         warnings.push(warnings::OUTLYING_TABLES);
     }

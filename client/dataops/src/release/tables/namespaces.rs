@@ -41,7 +41,7 @@ impl Names {
         for (entry, (namespace, escaped)) in tree.entries.keys().filter_map(|path| Some((*path, entry_of(path)?))) {
             let Some(name) = unescape(escaped).filter(|_| is_namespace(tree, namespace)) else { continue };
             let path = below(namespace, escaped);
-            let (way, has_name) = way_to_table(fs, tree, entry, namespace, &name).await?;
+            let (way, has_name) = way_to_table(fs, tree, namespace, escaped, &name).await?;
             if !has_name {
                 let warning = format!("{} is left out: there is no table with that name in {way}", shown(&path));
                 names.warnings.extend(follow(namespace, &way).is_none().then_some(warning));
@@ -112,8 +112,8 @@ async fn staged(
 }
 
 /// The way from a namespace to the directory of one of its entries, and whether a table there has that name.
-async fn way_to_table(fs: &Fs, tree: &Table<'_>, entry: &str, namespace: &str, name: &str) -> Result<(String, bool)> {
-    let Entry { directory } = tree.files.decode(entry, |bytes| Entry::decode(&bytes)).await?;
+async fn way_to_table(fs: &Fs, tree: &Table<'_>, namespace: &str, escaped: &str, name: &str) -> Result<(String, bool)> {
+    let directory = Entry::way(fs, &tree.files.root.below(namespace), escaped).await?;
     let files = Files::new(fs, tree.files.root.below(&below(namespace, &directory)));
     let Some(link) = files.pointer().await?.and_then(|pointer| pointer.name) else { return Ok((directory, false)) };
 

@@ -118,9 +118,13 @@ impl Judge<'_> {
             let is_governor = governs(self.subject.user, self.subject.tenant);
             let state = State { layers: seen(self.view, self.volume, search.epoch)?, volume: self.volume };
 
+            // The name of a table is known to all who may read that.
+            let guarded = state.link(&search.path)?.map_or_else(|| search.path.clone(), |table| table.directory);
+            let may_read = |ino| Ok::<_, ViewError>(self.inspect_at(search.epoch, ino)?.is_some_and(|it| it.readable));
+
             let mut page = TablePage::default();
             if let Some(ino) = state.find(&search.path)?
-                && (is_governor || self.inspect_at(search.epoch, ino)?.is_some_and(|found| found.readable))
+                && (is_governor || state.find(&guarded)?.map_or(Ok(false), may_read)?)
             {
                 page = state.page(search, ino)?;
             }
@@ -206,17 +210,25 @@ impl State<'_> {
 
     fn link(&self, entry: &str) -> Result<Option<TableLink>, ViewError> {
         let Some((namespace, escaped)) = entry_of(entry) else { return Ok(None) };
-        let way = &self.document(entry)?["directory"];
-        let Some(directory) = way.as_str().and_then(|way| follow(namespace, way)) else { return Ok(None) };
-
+        let entry = self.document(entry)?;
         let name = format!("{namespace}/{escaped}");
-        let is_current = self.name_of(&directory)?.as_ref() == Some(&name);
-        Ok(Some(TableLink { name, directory, is_current }))
+
+        let mut link = None;
+        for directory in ["former", "directory"].iter().filter_map(|key| follow(namespace, entry[key].as_str()?)) {
+            let is_current = self.name_of(&directory)?.as_ref() == Some(&name);
+            link = Some(TableLink { name: name.clone(), directory, is_current });
+            if is_current {
+                break;
+            }
+        }
+        Ok(link)
     }
 
     /// The name that the pointer in a directory claims.
     fn name_of(&self, dir: &str) -> Result<Option<String>, ViewError> {
-        let name = &self.document(&format!("{dir}/{POINTER}"))?["name"];
+        let pointer = self.document(&format!("{dir}/{POINTER}"))?;
+        let has_moved = pointer["moving"]["to"].as_str().is_some_and(|to| dir.ends_with(to));
+        let name = if has_moved { &pointer["moving"]["name"] } else { &pointer["name"] };
         let parts = name["namespace"].as_str().zip(name["table"].as_str());
         Ok(parts.and_then(|(way, table)| follow(dir, &format!("{way}/{}", escape(table)))))
     }
