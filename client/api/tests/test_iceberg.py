@@ -204,7 +204,7 @@ def test_policies_hold_for_tables_and_their_copies(lake, tmp_path):
     create(catalog, name="open.t")
     catalog.rename_table("open.t", "sales.t")
     assert may_read(lake, reads, name, "sales/t") and not may_read(lake, denied, name, "sales/t")
-    with pytest.raises(exceptions.ForbiddenError, match="under a policy"):
+    with pytest.raises(exceptions.ForbiddenError, match=f"under policy {name}"):
         catalog.rename_table("sales.t", "open.t")
     assert not catalog.list_tables("open") and catalog.table_exists("sales.t")
 
@@ -358,28 +358,51 @@ def test_a_share_moves_a_renamed_table_into_its_namespace(lake, tmp_path, first)
     assert not may_read(lake, key, name, "sales/pay") and "staging/pay" not in lake.files(name)
 
 
-def test_a_rename_between_restricted_namespaces_moves_the_table(lake, tmp_path):
-    (author, authors), (reader, readers) = (user(lake, tmp_path, uid) for uid in (2013, 2014))
+def test_a_table_that_moves_gets_the_permissions_of_its_new_namespace(lake, tmp_path):
+    (author, authors), (reader, readers), (owner, owners) = (user(lake, tmp_path, uid) for uid in (2013, 2014, 2016))
     name, catalog = lake.warehouse()
     catalog.create_namespace("staging")
     lake.weft("share", f"/{name}/sales", "--with", "others", "--remove")
-    lake.weft("share", f"/{name}/sales", "--with", f"u:{reader}")
-    lake.weft("share", f"/{name}/staging", "--with", f"u:{author}", "--with", f"u:{reader}", "--write")
-    table = create(lake.catalog(name, authors), 1, 2, name="staging.pay")
+    lake.weft("share", f"/{name}/sales", "--with", f"u:{reader}", "--with", f"u:{author}")
+    lake.weft("share", f"/{name}/sales", "--with", f"u:{owner}", "--write")
+    lake.weft("share", f"/{name}/staging", "--with", f"u:{author}", "--with", f"u:{owner}", "--write")
+    create(lake.catalog(name, owners), 1, 2, name="staging.pay")
+    table = lake.catalog(name, authors).load_table("staging.pay")
     delete_first_row(table)
 
-    with pytest.raises(exceptions.ForbiddenError, match=f"u:{reader} could do more"):
-        catalog.rename_table("staging.pay", "sales.wages")
+    with pytest.raises(exceptions.ForbiddenError, match="another user's"):
+        lake.catalog(name, owners).rename_table("staging.pay", "sales.wages")
+    table.refresh().append(rows(3))
     lake.weft("cp", "-r", f"/{name}/staging/pay", f"/{name}/old")
     with pytest.raises(exceptions.BadRequestError, match="weft mv"):
         catalog.register_table("sales.old", table.metadata_location.replace("/staging/pay/", "/old/"))
-    lake.weft("rm", "-r", f"/{name}/old")
 
-    lake.weft("share", f"/{name}/staging/pay/.", "--with", f"u:{reader}", "--remove")
     catalog.rename_table("staging.pay", "sales.wages")
     assert (catalog.list_tables("staging"), catalog.list_tables("sales")) == ([], [("sales", "wages")])
-    assert numbers(lake.catalog(name, readers).load_table("sales.wages")) == [2]
-    assert not may_read(lake, authors, name, "sales/wages") and "staging/pay" not in lake.files(name)
+    assert numbers(lake.catalog(name, readers).load_table("sales.wages")) == [2, 3]
+    for file in lake.files(f"{name}/sales/wages/data").splitlines():
+        sharing = json.loads(lake.weft("share", f"/{file}", "--json"))
+        assert sharing["owner"] != author and {"with": f"u:{author}", "write": False} in sharing["shares"]
+
+    create(lake.catalog(name, owners), 4, name="staging.own")
+    lake.catalog(name, owners).rename_table("staging.own", "sales.own")
+    assert numbers(lake.catalog(name, readers).load_table("sales.own")) == [4]
+    with pytest.raises(OSError):
+        lake.catalog(name, authors).load_table("sales.own").append(rows(5))
+
+
+def test_a_delete_from_before_a_move_is_not_retried(lake, tmp_path):
+    colleague, _ = user(lake, tmp_path, 2017)
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    create(catalog, 1, name="staging.t").append(rows(2))
+    deletion = catalog.rename_table("staging.t", "sales.t").transaction()
+    deletion.delete("n = 1")
+
+    lake.weft("share", f"/{name}/sales", "--with", f"u:{colleague}")
+    catalog.load_table("sales.t").append(rows(3))
+    with pytest.raises(exceptions.BadRequestError):
+        deletion.commit_transaction()
 
 
 @pytest.mark.parametrize("has_moved", [False, True])

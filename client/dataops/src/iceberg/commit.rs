@@ -64,6 +64,11 @@ impl Warehouse {
             return Loaded::new(Some(url), base).await.map(Some);
         }
 
+        // This is no conflict. PyIceberg would repeat a delete with the paths from before a move, and match no file.
+        for snapshot in commit.added_snapshots() {
+            Location::new(&files.shown).file(&snapshot.manifest_list).map_err(invalid)?;
+        }
+
         let applied = commit.clone();
         let (table, base) = blocking(move || Ok((applied.apply(Some(&base), now_ms()), base))).await?;
         let mut table = table?;

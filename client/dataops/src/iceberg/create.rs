@@ -11,6 +11,7 @@ use super::names::escape;
 use super::namespaces::{NAMES_DIR, Namespace};
 use super::pointer::{METADATA_DIR, POINTER, Pointer};
 use super::references::References;
+use super::rename::Locked;
 use super::table::{Listing, Loaded, Next, is_in_place, now_ms, uuid};
 use super::{TableName, Warehouse, releases};
 use crate::dir::Dir;
@@ -94,7 +95,8 @@ impl Warehouse {
         self.directory(table_path).await?.ok_or_else(misplaced)?;
         let dir = self.make_table_dir(table_path).await?;
         self.check_free(&dir, false).await?;
-        if !is_within(&dir.path, &namespace.dir.path) && !self.may_lie_outside(&dir, &namespace).await? {
+        let is_outside = !is_within(&dir.path, &namespace.dir.path);
+        if is_outside && !self.may_lie_outside(&dir, &namespace).await? {
             let [from, to] = [&dir, &namespace.dir].map(|dir| self.cluster_path(dir));
             return Err(invalid(format!(
                 "the shares and policies of {to} would not hold for {from}: move that directory there with `weft mv`, \
@@ -120,7 +122,15 @@ impl Warehouse {
         drop(share);
 
         let candidate = Candidate { dir, metadata, previous, owns_directory: false };
-        Box::pin(self.add(&namespace, name, candidate)).await
+        let added = Box::pin(self.add(&namespace, name, candidate)).await?;
+        if !is_outside {
+            return Ok(added);
+        }
+
+        let lock = namespace.lock(&name.namespace).await?;
+        Box::pin(self.recheck_outlying(Locked { namespace: &namespace, name: &name.name, lock: &lock })).await?;
+        drop(lock);
+        Box::pin(self.load(name)).await
     }
 
     /// The namespace of a name that is free.

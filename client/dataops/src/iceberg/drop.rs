@@ -30,14 +30,22 @@ impl Warehouse {
     /// Takes a table out of the catalog. With `purge` it also deletes its files, unless `gc.enabled` is false.
     pub async fn drop_table(&self, name: &TableName, purge: bool) -> Result<()> {
         releases::check_writable(&name.namespace)?;
+        let mut lock = None;
         let (dir, purge) = loop {
             let (namespace, found) = self.find(name).await?;
+            // The move of its directory would not change the pointer's revision.
+            if found.pointer.moving.is_some() && lock.is_none() {
+                lock = Some(namespace.lock(&name.namespace).await?);
+                continue;
+            }
+
             let purge = if purge { Box::pin(self.plan_purge(&found)).await? } else { Purge::Nothing };
             if found.dir.remove_revision(POINTER, &found.revision).await? {
                 Box::pin(self.remove_entry(&namespace, &name.name, &found)).await;
                 break (found.dir, purge);
             }
         };
+        drop(lock);
         self.list(&dir, Listing::Remove).await;
 
         let dir = &dir;

@@ -1,7 +1,8 @@
 //! Renaming a table. Its directory stays where it is if it can, so that running jobs are not disturbed. Otherwise it moves
-//! into the new namespace, whose shares and policies then hold for it as for any other directory.
+//! into the new namespace, and gets the shares and policies of a table that was created there.
 
-use weft_client::Refusal;
+use weft_client::Attr;
+use weft_core::access::{EXECUTE, WRITE};
 
 use super::create::with_suffix;
 use super::error::{Error, Result};
@@ -12,7 +13,9 @@ use super::rewriter::{Rewriter, Sink};
 use super::table::{Listing, swap_pointer};
 use super::{TableName, Warehouse, releases};
 use crate::dir::Dir;
-use crate::path::{is_within, split};
+use crate::error::At;
+use crate::governance::inspect_all;
+use crate::path::{is_within, join, split};
 use crate::release::FileLock;
 use crate::sharing;
 
@@ -49,8 +52,10 @@ impl Warehouse {
             let name = Some(target.name_for(&found.dir.path, &to.name));
             let change = |pointer| Pointer { name: name.clone(), moving: None, ..pointer };
             self.enter(new, &found.dir.path, None, self.change_pointer(old, change)).await?;
+            if !is_inside {
+                Box::pin(self.recheck_outlying(new)).await?;
+            }
         } else {
-            Box::pin(sharing::check_entry(&found.dir, &target.dir, &self.cluster_path(&found.dir))).await?;
             Box::pin(self.move_table(&found, old, new)).await?;
         }
 
@@ -64,6 +69,15 @@ impl Warehouse {
         Ok(())
     }
 
+    /// For a table that has just got a name away from its directory. A share that has come meanwhile may have missed it.
+    pub(super) async fn recheck_outlying(&self, table: Locked<'_>) -> Result<()> {
+        let Some(found) = self.find_in(table.namespace, table.name).await? else { return Ok(()) };
+        if !self.may_lie_outside(&found.dir, table.namespace).await? {
+            Box::pin(self.move_table(&found, table, table)).await?;
+        }
+        Ok(())
+    }
+
     /// Moves a table's directory into the namespace of `new`, which may be its present name. The move itself is the commit
     /// point: the entry and the pointer are valid before and after it. Returns the new path.
     pub(super) async fn move_table(&self, table: &Found, old: Locked<'_>, new: Locked<'_>) -> Result<String> {
@@ -71,13 +85,21 @@ impl Warehouse {
         let to = self.default_path(new.namespace, new.name).await?;
         let to = if from.ends_with(&to) { with_suffix(&to) } else { to };
         self.check_policies(&table.dir, Some(&to), new.namespace, new.name).await?;
+        let source = self.root.fs.metadata(join(split(from).0, "")).await?;
+        let target = self.root.fs.metadata(&new.namespace.dir.path).await?;
+        self.check_movable(&table.dir, &source, &target).await?;
         self.prepare_files(&table.dir, &table.pointer, &to).await?;
 
+        let path = self.cluster_path(&table.dir);
         let moving = Move { to: to.clone(), name: new.namespace.name_for(&to, new.name) };
-        let moved = async {
-            self.change_pointer(old, |pointer| Pointer { moving: Some(moving.clone()), ..pointer }).await?;
-            self.root.fs.rename(from, &to).await.map_err(|error| self.unmoved(error.into(), &table.dir))
-        };
+        let moved =
+            async {
+                self.change_pointer(old, |pointer| Pointer { moving: Some(moving.clone()), ..pointer }).await?;
+                Box::pin(self.adopt(&path, &source, &target)).await?;
+                self.root.fs.rename(from, &to).await.map_err(crate::Error::from).map_err(|error| {
+                    if error.is_transient() { Error::Unknown(error.to_string()) } else { error.into() }
+                })
+            };
         let keeps_name = (&old.namespace.dir.path, old.name) == (&new.namespace.dir.path, new.name);
         self.enter(new, &to, keeps_name.then_some(from), moved).await?;
 
@@ -86,6 +108,33 @@ impl Warehouse {
             tracing::debug!(%error, "the pointer of a table still announces its move");
         }
         Ok(to)
+    }
+
+    /// The move itself would refuse these too, but only after the table's permissions have changed.
+    async fn check_movable(&self, table: &Dir, source: &Attr, target: &Attr) -> Result<()> {
+        let path = self.cluster_path(table);
+        for dir in [source, target] {
+            table.volume.access(table.fs.cred(), dir.ino, WRITE | EXECUTE).await.at(&path)?;
+        }
+
+        let found = inspect_all(&table.fs, &table.volume, &[source.ino, target.ino]).await?;
+        let [Some(left), Some(entered)] = &found[..] else { return Err(Error::Conflict("it was removed".into())) };
+        let Some(policy) = left.policies.iter().find(|policy| !entered.policies.contains(policy)) else {
+            return Ok(());
+        };
+        let why =
+            format!("{path} is under policy {policy}, and the new namespace is not: have a governor attach it there");
+        Err(crate::Error::Denied(why).into())
+    }
+
+    async fn adopt(&self, path: &str, source: &Attr, target: &Attr) -> Result<()> {
+        sharing::adopt(&self.cluster, path, source, target).await.map_err(|error| {
+            let why = format!(
+                "{path} needs the permissions of the new namespace ({error}): have an administrator rename the table, or \
+                 copy it with CREATE TABLE AS SELECT"
+            );
+            if error.is_unwritable() { crate::Error::Denied(why) } else { error }.into()
+        })
     }
 
     /// Writes the files of the relocation that follows a move, so that one which would fail moves nothing.
@@ -126,16 +175,5 @@ impl Warehouse {
     pub(super) async fn find_locked(&self, table: Locked<'_>) -> Result<Found> {
         let found = self.find_in(table.namespace, table.name).await?;
         found.ok_or_else(|| Error::NoTable(format!("the table {} has been dropped or renamed", table.name)))
-    }
-
-    fn unmoved(&self, error: crate::Error, dir: &Dir) -> Error {
-        if error.is_transient() {
-            return Error::Unknown(error.to_string());
-        }
-        if error.refusal() != Some(&Refusal::CrossVolume) {
-            return error.into();
-        }
-        let why = "is under a policy that the namespace lacks: have a governor attach it there, or copy the table";
-        crate::Error::Denied(format!("{} {why}", self.cluster_path(dir))).into()
     }
 }

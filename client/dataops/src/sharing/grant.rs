@@ -10,6 +10,7 @@ use super::rights::{Acls, is_open_to_all, is_private};
 use super::tree::{Node, POLICY_HINT, Sample, Walk};
 use super::{Access, Grantee, Report, passage};
 use crate::error::{Error, Result};
+use crate::iceberg::outlying::gather;
 use crate::release::private::{Audience, audience};
 
 /// Gives exactly this access to a tree, and to what is created in it later. Needs feature level 12.
@@ -23,10 +24,13 @@ pub async fn share(fs: &Fs, path: &str, with: &[Grantee], access: Access) -> Res
     }
 
     let caller = fs.client().effective_cred(fs.cred())?.uid;
-    let moved = Box::pin(crate::iceberg::outlying::gather(fs, &top.shown())).await?;
+    let moved = Box::pin(gather(fs, &top.shown())).await?;
     let grant = Grant { top, subjects, access, caller };
     let report = Box::pin(grant.run(fs)).await?;
-    Ok(Report { warnings: [moved, report.warnings].concat(), ..report })
+
+    // A table may have been renamed meanwhile.
+    let late = Box::pin(gather(fs, &report.path)).await?;
+    Ok(Report { warnings: [moved, late, report.warnings].concat(), ..report })
 }
 
 struct Grant {

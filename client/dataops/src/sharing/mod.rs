@@ -3,7 +3,7 @@
 //! A change goes on after an entry that it cannot change, and then fails with a list of those. It can be repeated.
 
 mod administrator;
-mod entry;
+mod adopt;
 mod grant;
 mod grantee;
 mod hand_over;
@@ -14,7 +14,7 @@ mod show;
 mod tree;
 
 pub use administrator::as_administrator;
-pub(crate) use entry::check_entry;
+pub(crate) use adopt::adopt;
 pub use grant::share;
 pub use grantee::Grantee;
 pub use hand_over::{HandOver, hand_over};

@@ -11,6 +11,7 @@ use super::rights::{Acls, is_private};
 use super::tree::{Node, POLICY_HINT, Sample, Walk};
 use super::{Grantee, Report, passage, show};
 use crate::error::{Error, Result};
+use crate::iceberg::outlying::gather;
 
 /// Ends shares of a tree. The warnings say what still grants access. [`Grantee::Others`] are removed only at the top,
 /// which closes the way to the rest.
@@ -23,10 +24,13 @@ pub async fn unshare(fs: &Fs, path: &str, with: &[Grantee]) -> Result<Report> {
         subjects.push(Box::pin(resolver.for_removal(grantee)).await?);
     }
 
-    // The rest of the share ends even if a table cannot move.
-    let moved = Box::pin(crate::iceberg::outlying::gather(fs, &top.shown())).await;
+    // The rest of the share ends even if a table cannot move, and one may be renamed meanwhile.
+    let early = Box::pin(gather(fs, &top.shown())).await;
     let report = Box::pin(remove(fs, &top, subjects)).await?;
+    let late = Box::pin(gather(fs, &report.path)).await;
+
     let in_part = |error| Error::Denied(format!("the share of {} is removed only in part: {error}", report.path));
+    let moved = early.and_then(|early| Ok([early, late?].concat()));
     let moved = moved.map_err(|error| if error.is_transient() { error } else { in_part(error) })?;
     Ok(Report { warnings: [moved, report.warnings].concat(), ..report })
 }

@@ -21,6 +21,20 @@ impl Acls {
         Acls { access, default }
     }
 
+    /// Those that an inode would have if it had been created in `parent`, with the usual umask.
+    pub(super) fn inherited(attr: &Attr, parent: &Attr) -> Acls {
+        let is_directory = attr.kind == Kind::Directory;
+        let mut template = parent.default_acl.clone().unwrap_or_else(|| Acl::from_mode(0o755));
+        if attr.gid != parent.gid {
+            let [group, others] = [Who::OwningGroup, Who::Others].map(|who| template.effective(who).unwrap_or(0));
+            template = template.with_entry(Who::OwningGroup, Some(group & others));
+        }
+
+        let (mode, acl) = template.inherited(if is_directory { 0o777 } else { 0o666 });
+        let has_default = is_directory && (parent.default_acl.is_some() || attr.default_acl.is_some());
+        Acls { access: acl.unwrap_or_else(|| Acl::from_mode(mode)), default: has_default.then_some(template) }
+    }
+
     /// `tree_owner` keeps access to the files that a writer creates.
     pub(super) fn grant(mut self, attr: &Attr, who: Who, access: Access, tree_owner: u32) -> Acls {
         let wanted = wanted(attr, access);
