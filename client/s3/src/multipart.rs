@@ -23,6 +23,10 @@ use crate::pins::{self, Pins, Stored};
 use crate::tags::Tags;
 use crate::write::Unnamed;
 
+/// How long a request waits for another to open the directory of uploads.
+const OPENING_CHECKS: u32 = 20;
+const OPENING_PAUSE: Duration = Duration::from_millis(50);
+
 pub(crate) const MAX_PARTS: i32 = 10_000;
 const DESCRIPTION: &str = "upload.json";
 const LONGEST_SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
@@ -75,9 +79,7 @@ impl Bucket {
 
         let (dir, _) = self.nearest_parent(key).await?;
         dir.volume.access(self.fs.cred(), dir.found.ino, WRITE_AND_SEARCH).await.found()?;
-        if self.fs.symlink_metadata(UPLOADS).await.found()?.is_none() && make_uploads(&self.fs).await.is_err() {
-            make_uploads(&own.confine(&self.path).await.s3()?).await?;
-        }
+        self.prepare_uploads(own).await?;
 
         // Ids sort by age.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -118,6 +120,24 @@ impl Bucket {
         Ok(Upload { bucket: self, id, dir, key: Key::parse(key)?, metadata, declared: description.checksum })
     }
 
+    /// Under a default ACL, the directory is opened in a second step. Another request may be before that, or have ended there.
+    async fn prepare_uploads(&self, own: &Fs) -> S3Result<()> {
+        for _ in 0..OPENING_CHECKS {
+            let found = self.fs.symlink_metadata(UPLOADS).await.found()?;
+            if found.as_ref().is_some_and(|dir| dir.mode & 0o777 == 0o777 || dir.size > 0) {
+                break;
+            }
+            if make_uploads(&self.fs).await.is_ok() {
+                break;
+            }
+            match make_uploads(&own.confine(&self.path).await.s3()?).await {
+                Err(_) if self.fs.try_exists(UPLOADS).await.s3()? => tokio::time::sleep(OPENING_PAUSE).await,
+                made => return made,
+            }
+        }
+        Ok(())
+    }
+
     /// The key, id and start of this user's uploads, in that order.
     pub(crate) async fn uploads(&self) -> S3Result<Vec<(String, String, Timestamp)>> {
         let Some(mut entries) = self.fs.read_dir(UPLOADS).await.found()? else { return Ok(Vec::new()) };
@@ -140,17 +160,18 @@ impl Bucket {
 async fn make_uploads(bucket: &Fs) -> S3Result<()> {
     let unmasked = weft_client::Cred { umask: 0, ..bucket.cred().clone() };
     let root = bucket.locate("/").await.s3()?;
-    match root.volume.mkdir(&unmasked, root.found.ino, Name::parse(UPLOADS).expect("a valid name"), 0o1777).await {
-        Err(Error::Refused(Refusal::Exists { .. })) => Ok(()),
-        // A default ACL has replaced the mode.
-        Ok(made) if made.mode & 0o777 != 0o777 => root
-            .volume
-            .setattr(&unmasked, made.ino, SetAttr { mode: Some(0o1777), ..SetAttr::default() })
-            .await
-            .s3()
-            .map(drop),
-        made => made.s3().map(drop),
+    let name = Name::parse(UPLOADS).expect("a valid name");
+    let dir = match root.volume.mkdir(&unmasked, root.found.ino, name, 0o1777).await {
+        Err(Error::Refused(Refusal::Exists { .. })) => bucket.symlink_metadata(UPLOADS).await.s3()?,
+        made => made.s3()?,
+    };
+
+    // A default ACL has replaced the mode.
+    if dir.kind == Kind::Directory && dir.mode & 0o777 != 0o777 {
+        let open = SetAttr { mode: Some(0o1777), ..SetAttr::default() };
+        root.volume.setattr(&unmasked, dir.ino, open).await.s3()?;
     }
+    Ok(())
 }
 
 pub(crate) fn check_part_number(number: i32) -> S3Result<()> {
