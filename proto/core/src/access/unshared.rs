@@ -1,7 +1,8 @@
 //! Takes the [ended shares](super::ended_shares) from the volume that a rollback or a promotion puts in place.
 //!
-//! It visits the inodes that either volume has changed since their last common snapshot. After flattening there is none,
-//! and it visits all. The first byte of a cursor names the pass.
+//! It visits the inodes that either volume has changed since their last common snapshot. It visits all after
+//! flattening, and if a directory has moved away from an ended share, since its files are then unchanged. The first
+//! byte of a cursor names the pass.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -15,7 +16,7 @@ use crate::ids::{ClientId, Epoch, Ino, VolumeId};
 use crate::name::XattrName;
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
-use crate::namespace::inode::Dirent;
+use crate::namespace::inode::{Dirent, Kind};
 use crate::namespace::op::{Op, XattrMode};
 use crate::namespace::query::{Answer, Query};
 use crate::namespace::{clone, records, snapshot};
@@ -57,7 +58,8 @@ fn plan(
     let present = Present::of(view, former, uids)?;
     let now = seen(view, former, None)?;
     let target = seen(view, promoted, None)?;
-    let (inos, next) = match common_epoch(view, promoted, former)? {
+    let base = common_epoch(view, promoted, former)?.filter(|_| start.first() != Some(&ALL_INODES));
+    let (inos, mut next) = match base {
         Some(base) => changed_in_either(view, promoted, former, base, start)?,
         None => all_inodes(&target, promoted, start)?,
     };
@@ -66,6 +68,9 @@ fn plan(
     let mut ops = Vec::new();
     for ino in inos {
         let Some(inode) = records::inode_if(&target, promoted, ino)? else { continue };
+        if base.is_some() && inode.kind == Kind::Directory && present.has_left_ended(promoted, ino)? {
+            next = Bytes::from_static(&[ALL_INODES]);
+        }
         if inode.flags().has(Flags::LEDGER)
             && records::inode_if(&now, former, ino)?.is_some_and(|same| same.btime == inode.btime)
             && records::xattr(&target, promoted, ino, &mark)?.is_none()

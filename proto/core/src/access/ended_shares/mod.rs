@@ -4,6 +4,7 @@
 //! - A record belongs to a space and an inode's [`Birth`], so it outlasts a deletion, a rollback and flattening.
 //! - It covers the tree below its inode. Only `SwapAcl` writes one, so a plain `setfacl` or `chmod` is rolled back.
 //! - For an inode that still exists, it merely names the entries, and the present ACL has their limits.
+//! - One that has moved away from a directory is also limited by the records of that, and by its present ACL.
 //! - An inode that is gone also follows the records of those that took its path later, such as a restored copy.
 
 mod passages;
@@ -84,9 +85,9 @@ impl<'a> Present<'a> {
         let (_, anchor) = &ours[0];
 
         // The inodes below the anchor are absent here, so only their records tell their limits.
-        let mut recorded = Limits::new();
+        let mut recorded = self.left_behind(&theirs[depth..], &ours)?;
         let mut ended = self.unrecorded(inode, anchor, depth);
-        for (nth, (birth, each)) in theirs.iter().chain(&ours).enumerate() {
+        for (nth, (birth, each)) in theirs[..depth].iter().chain(&ours).enumerate() {
             let mut limits = self.recorded(*birth)?;
             if nth < depth {
                 // Only within one volume do the numbers tell that a namesake came earlier.
@@ -129,6 +130,28 @@ impl<'a> Present<'a> {
             access = access.with_mode(mode);
         }
         Ok((access, default))
+    }
+
+    /// Whether an inode of another volume has here moved away from a directory at which a share has ended.
+    pub(super) fn has_left_ended(&self, volume: VolumeId, ino: Ino) -> Result<bool, Fail> {
+        let theirs = chain(&seen(self.view, volume, None)?, volume, ino)?;
+        let (depth, ours) = self.nearest(&theirs)?;
+        Ok(depth == 0 && !self.left_behind(&theirs, &ours)?.is_empty())
+    }
+
+    /// The limits from the directories that were above an inode, and are not now.
+    fn left_behind(&self, theirs: &[(Birth, Inode)], ours: &[(Birth, Inode)]) -> Result<Limits, Fail> {
+        let mut limits = Limits::new();
+        for (birth, _) in theirs.iter().filter(|(birth, _)| ours.iter().all(|(above, _)| above != birth)) {
+            let now = records::inode_if(&self.layers, self.volume, birth.ino)?;
+            let now = now.filter(|now| now.btime == birth.time && now.nlink > 0);
+            let bound = now.map(|dir| dir.default_acl.clone().unwrap_or_else(|| access_acl(&dir)));
+
+            for (who, limit) in self.recorded(*birth)?.into_iter().filter(|(who, _)| is_named(*who)) {
+                narrow(&mut limits, who, bound.as_ref().map_or(limit, |acl| rights_of(acl, who)));
+            }
+        }
+        Ok(limits)
     }
 
     /// This volume's own limit for an entry replaces those of other volumes.
