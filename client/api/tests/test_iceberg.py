@@ -391,6 +391,26 @@ def test_a_table_that_moves_gets_the_permissions_of_its_new_namespace(lake, tmp_
         lake.catalog(name, authors).load_table("sales.own").append(rows(5))
 
 
+@pytest.mark.parametrize("is_reduced", [False, True])
+def test_a_rollback_of_a_move_brings_back_the_shares_that_have_not_ended(lake, tmp_path, is_reduced):
+    colleague, key = user(lake, tmp_path, 2018 + is_reduced)
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("archive")
+    for namespace in ("sales", "archive")[: 1 + is_reduced]:
+        lake.weft("share", f"/{name}/{namespace}", "--with", f"u:{colleague}", "--write")
+    create(catalog, 1)
+    lake.weft("snapshot", "create", f"{name}@then")
+
+    catalog.rename_table("sales.orders", "archive.orders")
+    if is_reduced:
+        lake.weft("share", f"/{name}/sales", "--with", f"u:{colleague}")
+    lake.weft("snapshot", "rollback", f"{name}@then")
+    for file in lake.files(f"{name}/sales/orders").splitlines():
+        shares = json.loads(lake.weft("share", f"/{file}", "--json"))["shares"]
+        assert shares == [{"with": f"u:{colleague}", "write": not is_reduced}], file
+    assert numbers(lake.catalog(name, key).load_table("sales.orders")) == [1]
+
+
 def test_a_delete_from_before_a_move_is_not_retried(lake, tmp_path):
     colleague, _ = user(lake, tmp_path, 2017)
     name, catalog = lake.warehouse()
@@ -436,6 +456,7 @@ def test_a_share_of_one_table_reaches_it_through_the_catalog(lake, tmp_path):
     lake.weft("volume", "create", name)
     lake.weft("share", f"/{name}", "--with", "others", "--remove")
     lake.weft("share", f"/{name}", "--with", f"g:{name}", "--write")
+    lake.weft("mkdir", f"/{name}/.weft-uploads")  # As a gateway has it before it opens that to all.
     catalog = lake.catalog(name)
     catalog.create_namespace("sales")
     create(catalog, 1, location=f"s3://{name}/sales/orders-0f3a")

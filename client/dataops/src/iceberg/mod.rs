@@ -17,6 +17,7 @@ pub(crate) mod files;
 mod foreign;
 pub(crate) mod format;
 mod in_use;
+mod moving;
 pub(crate) mod names;
 pub(crate) mod namespaces;
 pub(crate) mod outlying;
