@@ -401,6 +401,8 @@ def test_a_rollback_of_a_move_brings_back_the_shares_that_have_not_ended(lake, t
     create(catalog, 1)
     lake.weft("snapshot", "create", f"{name}@then")
 
+    if not is_reduced:
+        lake.weft("share", f"/{name}/archive", "--with", f"u:{colleague}", "--remove")
     catalog.rename_table("sales.orders", "archive.orders")
     if is_reduced:
         lake.weft("share", f"/{name}/sales", "--with", f"u:{colleague}")

@@ -4,7 +4,7 @@
 //! - A record belongs to a space and an inode's [`Birth`], so it outlasts a deletion, a rollback and flattening.
 //! - It covers the tree below its inode. Only `SwapAcl` writes one, so a plain `setfacl` or `chmod` is rolled back.
 //! - For an inode that still exists, it merely names the entries, and the present ACL has their limits.
-//! - One that has moved away from a directory is also limited by the records of that, and by its present ACL.
+//! - One that has moved follows the records of its former directories, with their present ACLs, and not of its new ones.
 //! - An inode that is gone also follows the records of those that took its path later, such as a restored copy.
 
 mod passages;
@@ -87,7 +87,9 @@ impl<'a> Present<'a> {
         // The inodes below the anchor are absent here, so only their records tell their limits.
         let mut recorded = self.left_behind(&theirs[depth..], &ours)?;
         let mut ended = self.unrecorded(inode, anchor, depth);
-        for (nth, (birth, each)) in theirs[..depth].iter().chain(&ours).enumerate() {
+        let stayed =
+            ours.iter().filter(|(birth, _)| theirs.iter().any(|(former, _)| former == birth) || birth.ino == Ino::ROOT);
+        for (nth, (birth, each)) in theirs[..depth].iter().chain(stayed).enumerate() {
             let mut limits = self.recorded(*birth)?;
             if nth < depth {
                 // Only within one volume do the numbers tell that a namesake came earlier.
