@@ -329,6 +329,11 @@ pub(crate) fn ended_shares(space: SpaceId, inode: Birth) -> Bytes {
     Key::of(GUARDS).u64(space.0).u8(9).u64(inode.ino.0).u64(inode.time.secs as u64).u32(inode.time.nanos).done()
 }
 
+/// The epochs in which the [`ended_shares`] of an inode last lost rights.
+pub(crate) fn ended_epochs(space: SpaceId, inode: Birth) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(11).u64(inode.ino.0).u64(inode.time.secs as u64).u32(inode.time.nanos).done()
+}
+
 /// The name of an inode with [`ended_shares`], by a hash of its path or its directory's.
 pub(crate) fn unshared_entry(space: SpaceId, dir: u64, inode: Birth) -> Bytes {
     Key::of(GUARDS)

@@ -292,3 +292,52 @@ fn a_passage_lasts_exactly_as_long_as_its_share() {
     admin.run("weft share /v/open/own --with u:olga --remove");
     olga.fails("weft stat /v/absent", "permission denied");
 }
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn a_removal_ends_no_later_share() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let olga = user(&admin, "olga", "--group ops");
+    admin.run("echo 1 >f; weft team init risk");
+
+    for (v, between) in [("plain", "true"), ("swapped", "weft snapshot rollback $v@first --keep $v-first")] {
+        admin.run(&format!(
+            "v={v}; weft volume create $v; weft share /$v --with g:risk --write; weft share /$v --with others --remove
+            weft mkdir -p /$v/a/x /$v/b; weft put f /$v/a/x/f; weft put f /$v/a/x/gone; weft share /$v/a --with g:ops
+            weft snapshot create $v@first; weft share /$v/a --with g:ops --remove; {between}
+            weft share /$v/a/x --with g:ops; weft snapshot create $v@s
+            weft mv /$v/a/x /$v/b/x; weft rm /$v/b/x/gone; weft restore /$v/a/x"
+        ));
+        for undo in ["true".into(), format!("weft snapshot rollback {v}@s")] {
+            assert!(!admin.run(&format!("{undo} 2>&1")).contains("stay so"), "{v}");
+            olga.run(&format!("weft cat /{v}/a/x/f /{v}/a/x/gone"));
+        }
+
+        admin.run(&format!("weft snapshot rollback {v}@first --keep {v}-second"));
+        olga.fails(&format!("weft ls /{v}/a"), "permission denied");
+    }
+}
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn an_undone_rollback_leaves_a_moved_directory_its_share() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let olga = user(&admin, "olga", "--group ops");
+    admin.run(
+        "echo 1 >f; weft team init risk; weft mkdir -p /datasets/a/x /datasets/b; weft put f /datasets/a/x/f
+        weft share /datasets/a --with g:ops; weft share /datasets/b --with g:ops; weft snapshot create datasets@s
+        weft mv /datasets/a/x /datasets/b/x; weft share /datasets/a --with g:ops --remove",
+    );
+
+    for kept in ["one", "two"] {
+        admin.run(&format!("weft snapshot rollback datasets@s --keep {kept}"));
+        assert!(!admin.run("weft share /datasets/a/x/f").contains("g:ops"), "{kept}");
+    }
+    admin.run("weft volume promote one --as datasets");
+    olga.run("weft cat /datasets/b/x/f");
+
+    admin.run("weft share /datasets/b --with g:ops --remove; weft volume promote one --as datasets");
+    olga.fails("weft cat /datasets/a/x/f", "permission denied");
+}

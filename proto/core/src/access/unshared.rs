@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::ended_shares::{Present, access_acl};
+use super::ended_shares::{Present, REPEATED, access_acl};
 use super::guard::{seen, split};
 use crate::entry::Cred;
 use crate::ids::{ClientId, Epoch, Ino, VolumeId};
@@ -71,19 +71,24 @@ fn plan(
         if base.is_some() && inode.kind == Kind::Directory && present.has_left_ended(promoted, ino)? {
             next = Bytes::from_static(&[ALL_INODES]);
         }
+
+        let exists =
+            records::inode_if(&now, former, ino)?.is_some_and(|same| same.btime == inode.btime && same.nlink > 0);
         if inode.flags().has(Flags::LEDGER)
-            && records::inode_if(&now, former, ino)?.is_some_and(|same| same.btime == inode.btime)
+            && exists
             && records::xattr(&target, promoted, ino, &mark)?.is_none()
             && let Some(value) = records::xattr(&now, former, ino, &mark)?
         {
             ops.push(Op::SetXattr { ino, name: mark.clone(), value, mode: XattrMode::Set });
         }
 
+        // A deleted inode may be limited by a namesake, of which only its new record will tell.
+        let entry = Bytes::from_static(if exists { REPEATED } else { b"" });
         let (access, default) = present.limit(promoted, None, ino)?;
         for (is_default, acls) in [(false, Some((access_acl(&inode), access))), (true, inode.default_acl.zip(default))]
         {
             let Some((old, new)) = acls.filter(|(old, new)| old != new) else { continue };
-            ops.push(Op::SwapAcl { ino, entry: Bytes::new(), is_default, old: old.to_value(), new: new.to_value() });
+            ops.push(Op::SwapAcl { ino, entry: entry.clone(), is_default, old: old.to_value(), new: new.to_value() });
         }
     }
     Ok((ops, next))

@@ -41,6 +41,11 @@ pub(crate) fn fence(volume: VolumeId) -> Bytes {
     Key::of(FENCES).u64(volume.0).done()
 }
 
+/// The epoch in which a volume was last promoted.
+pub(crate) fn promotion_epoch(volume: VolumeId) -> Bytes {
+    Key::of(FENCES).u64(volume.0).u8(1).done()
+}
+
 /// A replaced volume, whose catalog entries have stayed in its former slot.
 pub(crate) fn site_replaced(volume: VolumeId) -> Bytes {
     Key::of(SITE).u8(131).u64(volume.0).done()

@@ -7,7 +7,7 @@
 //! A fence holds no slot, so it cannot contradict the map: a client with a current map always passes.
 
 use crate::entry::{Caller, Command};
-use crate::ids::{Ino, VolumeId};
+use crate::ids::{Epoch, Ino, VolumeId};
 use crate::namespace::fail::Fail;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::{lease, records};
@@ -134,7 +134,14 @@ pub(crate) fn swap_settings(
         let fence = Fence { swapped_at: map_version, kept_quotas, ..read(out, volume)? };
         out.put(keys::fence(volume), codec::encode(&fence));
     }
+    out.put(keys::promotion_epoch(promoted), codec::encode(&new.epoch));
     Ok(done)
+}
+
+/// The epoch in which a volume was last promoted. `None` if it may have been promoted later, without its settings.
+pub(crate) fn promotion_epoch(view: &dyn View, volume: VolumeId) -> Result<Option<Epoch>, ViewError> {
+    let fence = read(view, volume)?;
+    Ok(records::get(view, &keys::promotion_epoch(volume))?.filter(|_| fence.swapped_at == fence.map_version))
 }
 
 /// Whether a promotion has swapped a volume's settings. A write lease may then be older than its quota.
@@ -171,8 +178,10 @@ pub fn kept_quotas(view: &dyn View, volume: VolumeId) -> Result<bool, ViewError>
 
 /// Removes the fence of a volume that is being deleted.
 pub(crate) fn forget(out: &mut Overlay<'_>, volume: VolumeId) -> Result<(), ViewError> {
-    if out.get(&keys::fence(volume))?.is_some() {
-        out.remove(keys::fence(volume));
+    for key in [keys::fence(volume), keys::promotion_epoch(volume)] {
+        if out.get(&key)?.is_some() {
+            out.remove(key);
+        }
     }
     Ok(())
 }

@@ -128,7 +128,8 @@ pub enum Op {
     /// by an ACL. `Snapshot`.
     PinFor { id: u64, dir: Ino },
     /// Replaces an inode's access or default ACL, or `Changed` unless it is `old`. A mode counts as a minimal access ACL.
-    /// `entry` is the inode's name. It also serves sealed inodes, and colleagues in a shared tree. `Done`.
+    /// `entry` is the inode's name, or `..` if a promotion repeats a removal. It also serves sealed inodes, and colleagues in a
+    /// shared tree. `Done`.
     SwapAcl { ino: Ino, entry: Bytes, is_default: bool, old: Bytes, new: Bytes },
 }
 

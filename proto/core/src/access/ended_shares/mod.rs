@@ -4,15 +4,18 @@
 //! - A record belongs to a space and an inode's [`Birth`], so it outlasts a deletion, a rollback and flattening.
 //! - It covers the tree below its inode. Only `SwapAcl` writes one, so a plain `setfacl` or `chmod` is rolled back.
 //! - For an inode that still exists, it merely names the entries, and the present ACL has their limits.
-//! - One that has moved follows the records of its former directories, with their present ACLs, and not of its new ones.
+//! - An older state that has [seen](lineage) a removal is not limited by it, unless the inode was deleted in its place.
+//! - An inode that has moved follows the records of its former directories, with their present ACLs, and not of its new ones.
 //! - An inode that is gone also follows the records of those that took its path later, such as a restored copy.
 
+mod lineage;
 mod passages;
 mod store;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(crate) use self::store::record;
+use self::lineage::Lineage;
+pub(crate) use self::store::{REPEATED, record};
 use super::group_gids::GROUP_GIDS;
 use super::guard::{seen, split};
 use super::principal::OWN_UIDS;
@@ -84,19 +87,23 @@ impl<'a> Present<'a> {
         let (depth, ours) = self.nearest(&theirs)?;
         let (_, anchor) = &ours[0];
 
+        // A removal that is under way in a snapshot misses the inodes that are deleted before it reaches them.
+        let lineage = self.lineage(volume, epoch, &theirs[depth..], &ours)?;
+        let lineage = (depth == 0 || lineage.has_moved).then_some(&lineage);
+
         // The inodes below the anchor are absent here, so only their records tell their limits.
-        let mut recorded = self.left_behind(&theirs[depth..], &ours)?;
+        let mut recorded = self.left_behind(&theirs[depth..], &ours, lineage)?;
         let mut ended = self.unrecorded(inode, anchor, depth);
         let stayed =
             ours.iter().filter(|(birth, _)| theirs.iter().any(|(former, _)| former == birth) || birth.ino == Ino::ROOT);
         for (nth, (birth, each)) in theirs[..depth].iter().chain(stayed).enumerate() {
-            let mut limits = self.recorded(*birth)?;
+            let mut limits = self.recorded(*birth, lineage)?;
             if nth < depth {
                 // Only within one volume do the numbers tell that a namesake came earlier.
                 let namesakes = store::namesakes(self.view, volume, epoch, birth.ino, each)?;
                 for later in namesakes.into_iter().filter(|other| other.ino > birth.ino || volume != self.volume) {
                     // Another inode's record only takes rights away.
-                    limits.extend(self.recorded(later)?.into_iter().filter(|(who, _)| mentions(inode, *who)));
+                    limits.extend(self.recorded(later, lineage)?.into_iter().filter(|(who, _)| mentions(inode, *who)));
                 }
             }
 
@@ -138,30 +145,56 @@ impl<'a> Present<'a> {
     pub(super) fn has_left_ended(&self, volume: VolumeId, ino: Ino) -> Result<bool, Fail> {
         let theirs = chain(&seen(self.view, volume, None)?, volume, ino)?;
         let (depth, ours) = self.nearest(&theirs)?;
-        Ok(depth == 0 && !self.left_behind(&theirs, &ours)?.is_empty())
+        let lineage = self.lineage(volume, None, &theirs[depth..], &ours)?;
+        Ok(depth == 0 && !self.left_behind(&theirs, &ours, Some(&lineage))?.is_empty())
+    }
+
+    fn lineage(
+        &self,
+        volume: VolumeId,
+        epoch: Option<Epoch>,
+        theirs: &[(Birth, Inode)],
+        ours: &[(Birth, Inode)],
+    ) -> Result<Lineage, Fail> {
+        let has_moved = !theirs.is_empty() && theirs.iter().map(|it| it.0).ne(ours.iter().map(|it| it.0));
+        Lineage::of(self.view, volume, epoch, self.volume, has_moved)
     }
 
     /// The limits from the directories that were above an inode, and are not now.
-    fn left_behind(&self, theirs: &[(Birth, Inode)], ours: &[(Birth, Inode)]) -> Result<Limits, Fail> {
+    fn left_behind(
+        &self,
+        theirs: &[(Birth, Inode)],
+        ours: &[(Birth, Inode)],
+        lineage: Option<&Lineage>,
+    ) -> Result<Limits, Fail> {
         let mut limits = Limits::new();
         for (birth, _) in theirs.iter().filter(|(birth, _)| ours.iter().all(|(above, _)| above != birth)) {
             let now = records::inode_if(&self.layers, self.volume, birth.ino)?;
             let now = now.filter(|now| now.btime == birth.time && now.nlink > 0);
             let bound = now.map(|dir| dir.default_acl.clone().unwrap_or_else(|| access_acl(&dir)));
 
-            for (who, limit) in self.recorded(*birth)?.into_iter().filter(|(who, _)| is_named(*who)) {
+            for (who, limit) in self.recorded(*birth, lineage)?.into_iter().filter(|(who, _)| is_named(*who)) {
                 narrow(&mut limits, who, bound.as_ref().map_or(limit, |acl| rights_of(acl, who)));
             }
         }
         Ok(limits)
     }
 
-    /// This volume's own limit for an entry replaces those of other volumes.
-    fn recorded(&self, inode: Birth) -> Result<Vec<(Who, u8)>, ViewError> {
+    /// Without the removals that `lineage` has seen. This volume's own limit for an entry replaces those of other volumes.
+    fn recorded(&self, inode: Birth, lineage: Option<&Lineage>) -> Result<Vec<(Who, u8)>, ViewError> {
         let record = store::read(self.view, self.space, inode)?;
+        if record.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let epochs = store::epochs(self.view, self.space, inode)?;
         let mut limits = Vec::new();
         for (&(who, volume), limit) in &record {
-            if self.follows(volume) {
+            let is_seen = lineage.zip(epochs.get(&(who, volume))).is_some_and(|(lineage, &(own, any))| {
+                // A repetition holds only at its place. The removal's own record says where else it does.
+                lineage.has_seen(volume, if lineage.has_moved && self.was_swapped { own } else { any })
+            });
+            if self.follows(volume) && !is_seen {
                 limits.push((who, *record.get(&(who, self.volume)).unwrap_or(limit)));
             }
         }

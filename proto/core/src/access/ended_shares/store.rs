@@ -27,6 +27,13 @@ pub(super) type Record = BTreeMap<(Who, VolumeId), u8>;
 /// A record as it is stored, with the closed passages among its entries.
 type Stored = Vec<((Who, VolumeId), u8)>;
 
+/// The epochs in which each entry of a record last lost rights: by a removal at the inode itself, and by any, also one
+/// that a promotion has repeated. 0 is never.
+pub(super) type Epochs = BTreeMap<(Who, VolumeId), (Epoch, Epoch)>;
+
+/// In the place of an inode's name: a promotion repeats a removal.
+pub(crate) const REPEATED: &[u8] = b"..";
+
 /// In the place of rights: a [passage](super::passages) was closed, which limits no share.
 const CLOSED_PASSAGE: u8 = 0x80;
 
@@ -50,6 +57,19 @@ pub(crate) fn record(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, n
         return Ok(());
     }
 
+    let mut epochs = epochs(&tx.out, space, birth)?;
+    for who in &entries {
+        let key = (*who, tx.volume);
+        if !record.contains_key(&key) {
+            epochs.insert(key, (Epoch(0), Epoch(0)));
+        }
+        if lost.contains_key(who) {
+            let earlier = epochs.get(&key).filter(|_| entry == REPEATED);
+            epochs.insert(key, (earlier.map_or(tx.head.epoch, |(own, _)| *own), tx.head.epoch));
+        }
+    }
+    tx.out.put(keys::ended_epochs(space, birth), codec::encode(&Vec::from_iter(epochs)));
+
     record.extend(entries.into_iter().map(|who| ((who, tx.volume), rights_of(new, who))));
     tx.out.put(keys::ended_shares(space, birth), codec::encode(&Stored::from_iter(record.into_iter().chain(passages))));
 
@@ -72,6 +92,11 @@ pub(crate) fn record(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, n
 
 pub(super) fn read(view: &dyn View, space: SpaceId, inode: Birth) -> Result<Record, ViewError> {
     Ok(parts(stored(view, space, inode)?).0)
+}
+
+pub(super) fn epochs(view: &dyn View, space: SpaceId, inode: Birth) -> Result<Epochs, ViewError> {
+    let stored: Option<Vec<_>> = records::get(view, &keys::ended_epochs(space, inode))?;
+    Ok(stored.into_iter().flatten().collect())
 }
 
 /// The passages of a directory that were ever closed, each with the volume in which that happened.
