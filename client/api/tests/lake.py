@@ -72,6 +72,13 @@ def create(catalog, *numbers, name="sales.orders", **options):
     return table
 
 
+def register_as(catalog, old, new):
+    """Gives a table another name, and leaves its files where they are."""
+    location = catalog.load_table(old).metadata_location
+    catalog.drop_table(old)
+    return catalog.register_table(new, location)
+
+
 def numbers(table, **options):
     return sorted(table.scan(**options).to_arrow()["n"].to_pylist())
 

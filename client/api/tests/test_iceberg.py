@@ -1,12 +1,13 @@
 """The calls of the Iceberg catalog, bad input, and other users."""
 
 import json
+import os
 import subprocess
 
 import pytest
 import requests
 from conftest import Gateway, Server, new_key, unique, wait_until
-from lake import Lake, create, delete_first_row, failure, numbers, rows
+from lake import Lake, create, delete_first_row, failure, numbers, register_as, rows
 from pyarrow import fs
 from pyiceberg import exceptions
 from pyiceberg.types import StringType
@@ -49,7 +50,7 @@ def test_a_name_is_never_given_the_files_of_another_table(lake):
     name, catalog = lake.warehouse()
     first = create(catalog, 1)
     catalog.create_namespace("old")
-    catalog.rename_table("sales.orders", "old.orders")
+    register_as(catalog, "sales.orders", "old.orders")
     second = create(catalog, 2)
     catalog.drop_table("sales.orders")
     create(catalog, 3)
@@ -265,19 +266,19 @@ def closed_to_colleagues(lake, name):
     return holds
 
 
-def test_a_namespace_governs_the_tables_that_were_renamed_into_it(lake, tmp_path):
+def test_a_namespace_governs_the_tables_whose_files_are_elsewhere(lake, tmp_path):
     name, catalog = lake.warehouse()
     is_governed = closed_to_colleagues(lake, name)
     for namespace in ("staging", "sales.eu", "open"):
         catalog.create_namespace(namespace)
     create(catalog, 1, name="staging.pay")
-    catalog.rename_table("staging.pay", "sales.eu.pay")
+    register_as(catalog, "staging.pay", "sales.eu.pay")
     create(catalog, 1, name="sales.lent")
-    catalog.rename_table("sales.lent", "open.lent")
+    register_as(catalog, "sales.lent", "open.lent")
 
     for table in ("cloned", "purged"):
         create(catalog, 2, name=f"staging.{table}")
-    catalog.rename_table("staging.purged", "sales.purged")
+    register_as(catalog, "staging.purged", "sales.purged")
     lake.weft("snapshot", "create", f"{name}@then")
     lake.weft("volume", "clone", f"{name}@then", f"{name}-clone")
     lake.catalog(f"{name}-clone").rename_table("staging.cloned", "sales.cloned")
@@ -300,17 +301,17 @@ def test_a_governor_covers_tables_that_it_may_not_read_also_in_a_deleted_clone(l
     catalog.create_namespace("staging")
     for table in ("live", "cloned", "earlier"):
         create(catalog, 1, name=f"staging.{table}")
-    catalog.rename_table("staging.earlier", "sales.earlier")
+    register_as(catalog, "staging.earlier", "sales.earlier")
     lake.weft("snapshot", "create", f"{name}@earlier")
     catalog.purge_table("sales.earlier")
-    catalog.rename_table("staging.live", "sales.live")
+    register_as(catalog, "staging.live", "sales.live")
 
-    catalog.rename_table("staging.cloned", "sales.cloned")
+    register_as(catalog, "staging.cloned", "sales.cloned")
     lake.weft("snapshot", "create", f"{name}@gone")
     lake.weft("volume", "clone", f"{name}@gone", f"{name}-clone")
     lake.weft("volume", "flatten", f"{name}-clone")
     lake.weft("snapshot", "delete", f"{name}@gone")
-    catalog.rename_table("sales.cloned", "staging.cloned")
+    register_as(catalog, "sales.cloned", "staging.cloned")
 
     lake.weft("snapshot", "create", f"{name}@then")
     lake.weft("snapshot", "rollback", f"{name}@then", "--keep", f"{name}-kept")
@@ -339,18 +340,46 @@ def may_read(lake, key, warehouse, directory):
         return False
 
 
+def test_a_renamed_table_has_no_data_outside_its_namespace(lake, tmp_path):
+    _, key = user(lake, tmp_path, 2020)
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    create(catalog, 1, name="staging.full")
+    catalog.rename_table("staging.full", "sales.full")
+    for table in ("filled", "closed"):
+        before = create(catalog, name=f"staging.{table}").metadata_location
+        assert catalog.rename_table(f"staging.{table}", f"sales.{table}").metadata_location == before
+
+    filled = catalog.load_table("sales.filled")
+    for number in (1, 2):
+        filled.append(rows(number))
+    assert numbers(filled) == numbers(lake.catalog(name, key).load_table("sales.filled")) == [1, 2]
+
+    sales = f"{os.environ['MOUNT']}/{name}/sales"
+    wait_until(lambda: os.path.exists(sales))
+    os.chmod(sales, 0o700)
+    catalog.load_table("sales.closed").transaction().append(rows(3))
+    assert not [file for file in lake.files(f"{name}/staging").splitlines() if ".iceberg" not in file]
+    wait_until(lambda: not any(may_read(lake, key, name, f"sales/{table}") for table in ("full", "filled", "closed")))
+
+
 @pytest.mark.parametrize("first", ["sales", "staging"])
-def test_a_share_moves_a_renamed_table_into_its_namespace(lake, tmp_path, first):
+def test_a_share_reaches_a_table_whose_files_are_elsewhere_or_is_refused(lake, tmp_path, first):
     colleague, key = user(lake, tmp_path, 2011 + (first == "sales"))
     name, catalog = lake.warehouse()
     catalog.create_namespace("staging")
-    before = create(catalog, 1, name="staging.pay").metadata_location
-    catalog.rename_table("staging.pay", "sales.pay")
-    assert catalog.load_table("sales.pay").metadata_location == before, "nothing is restricted"
+    create(catalog, 1, name="staging.pay")
+    register_as(catalog, "staging.pay", "sales.pay")
+    create(catalog, name="staging.empty")
     lake.weft("snapshot", "create", f"{name}@open")
 
-    assert "have moved" in warnings("share", f"/{name}/{first}", "--with", f"u:{colleague}")
-    assert numbers(catalog.load_table("sales.pay")) == [1] and may_read(lake, key, name, "sales/pay")
+    share = ("share", f"/{name}/{first}", "--with", f"u:{colleague}")
+    assert "rename it, and back" in failure(*share)
+    catalog.rename_table("sales.pay", "sales.other")
+    catalog.rename_table("sales.other", "sales.pay")
+    catalog.rename_table("staging.empty", "sales.empty")
+    assert "sales/empty" in warnings(*share)
+    assert numbers(lake.catalog(name, key).load_table("sales.pay")) == [1] and "staging/pay" not in lake.files(name)
 
     lake.weft("share", f"/{name}/sales", "--with", f"u:{colleague}", "--with", "others", "--remove")
     lake.weft("snapshot", "rollback", f"{name}@open")
@@ -413,15 +442,15 @@ def test_a_rollback_of_a_move_brings_back_the_shares_that_have_not_ended(lake, t
     assert numbers(lake.catalog(name, key).load_table("sales.orders")) == [1]
 
 
-def test_a_delete_from_before_a_move_is_not_retried(lake, tmp_path):
-    colleague, _ = user(lake, tmp_path, 2017)
+def test_a_delete_from_before_a_move_is_not_retried(lake):
     name, catalog = lake.warehouse()
     catalog.create_namespace("staging")
     create(catalog, 1, name="staging.t").append(rows(2))
-    deletion = catalog.rename_table("staging.t", "sales.t").transaction()
+    deletion = register_as(catalog, "staging.t", "sales.t").transaction()
     deletion.delete("n = 1")
 
-    lake.weft("share", f"/{name}/sales", "--with", f"u:{colleague}")
+    catalog.rename_table("sales.t", "sales.other")
+    catalog.rename_table("sales.other", "sales.t")
     catalog.load_table("sales.t").append(rows(3))
     with pytest.raises(exceptions.BadRequestError):
         deletion.commit_transaction()
@@ -435,7 +464,7 @@ def test_an_interrupted_move_leaves_a_table_one_name(lake, tmp_path, old_name, h
     create(catalog, 1, name="staging.pay")
     entry = {"directory": "wages"}
     if old_name == "sales.wages":
-        catalog.rename_table("staging.pay", old_name)
+        register_as(catalog, "staging.pay", old_name)
         entry["former"] = "../staging/pay"
 
     pointer = json.loads(lake.weft("cat", f"/{name}/staging/pay/.weft-table.json"))
@@ -517,9 +546,9 @@ def test_a_promotion_covers_the_tables_of_a_namespace_that_its_caller_may_not_re
     catalog.create_namespace("staging")
     create(catalog, 1, name="staging.pay")
     lake.weft("policy", "create", name, "--read", f"u:{colleague}", "--write", f"u:{colleague}")
-    catalog.rename_table("staging.pay", "sales.pay")
+    register_as(catalog, "staging.pay", "sales.pay")
     lake.weft("snapshot", "create", f"{name}@renamed")
-    catalog.rename_table("sales.pay", "staging.pay")
+    register_as(catalog, "sales.pay", "staging.pay")
 
     lake.weft("policy", "attach", name, f"/{name}/sales")
     lake.weft("volume", "clone", f"{name}@renamed", f"{name}-clone")

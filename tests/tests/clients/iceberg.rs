@@ -31,9 +31,11 @@ fn copies(requirements: &[&str], prepare: fn(Shell) -> Shell) {
 }
 
 #[test]
-#[ignore = "system tier: needs Python"]
+#[ignore = "system tier: needs Python and a mount"]
 fn the_catalog_follows_the_specification_and_the_policies() {
-    shell(&Cluster::start_secure(1), QUICK).pytest(TESTS, "test_iceberg{,_updates}.py");
+    let mut cluster = Cluster::start_secure(1);
+    let mount = cluster.mount();
+    shell(&cluster, QUICK).with("MOUNT", &mount.path).pytest(TESTS, "test_iceberg{,_updates}.py");
 }
 
 #[test]

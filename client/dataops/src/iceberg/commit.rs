@@ -18,11 +18,21 @@ impl Warehouse {
     pub async fn commit(&self, name: &TableName, commit: Commit) -> Result<Loaded> {
         releases::check_writable(&name.namespace)?;
         let commit = Arc::new(commit);
-        let found = match self.find(name).await {
+        let (namespace, found) = match self.find(name).await {
             Err(Error::NoTable(_)) if commit.creates() => return Box::pin(self.commit_creation(name, &commit)).await,
-            found => found?.1,
+            found => found?,
         };
+        if !self.is_stray(&found, &namespace) {
+            return self.commit_in_turn(name, found, &commit).await;
+        }
 
+        Box::pin(self.check_commit(&found, &namespace, name, &commit)).await?;
+        let committed = Box::pin(self.commit_in_turn(name, found, &commit)).await?;
+        // This moves the table. If it fails, the commit stands, and the next load does.
+        Ok(Box::pin(self.load(name)).await.unwrap_or(committed))
+    }
+
+    async fn commit_in_turn(&self, name: &TableName, found: Found, commit: &Arc<Commit>) -> Result<Loaded> {
         // A commit that has had to wait starts from what the others have left.
         let (_turn, mut current) = match found.dir.try_turn() {
             Some(turn) => (turn, Some(found)),
@@ -34,7 +44,7 @@ impl Warehouse {
                 Some(found) => found,
                 None => self.find(name).await?.1,
             };
-            if let Some(loaded) = Box::pin(self.try_commit(name, found, &commit, &mut are_files_checked)).await? {
+            if let Some(loaded) = Box::pin(self.try_commit(name, found, commit, &mut are_files_checked)).await? {
                 return Ok(loaded);
             }
         }

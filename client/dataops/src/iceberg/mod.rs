@@ -29,6 +29,7 @@ pub(crate) mod references;
 mod releases;
 mod rename;
 pub(crate) mod rewriter;
+mod stray;
 mod summary;
 mod table;
 mod view;

@@ -7,7 +7,7 @@ use super::Warehouse;
 use super::create::with_suffix;
 use super::error::{Error, Result};
 use super::format::{Naming, Relocation};
-use super::namespaces::Found;
+use super::namespaces::{Found, Namespace};
 use super::pointer::{Move, Pointer};
 use super::rename::Locked;
 use super::rewriter::{Rewriter, Sink};
@@ -16,6 +16,13 @@ use crate::error::At;
 use crate::governance::inspect_all;
 use crate::path::{join, split};
 use crate::sharing::{self, Pass};
+
+/// A table's new path, and its parents before and after the move.
+pub(super) struct Plan {
+    to: String,
+    source: Attr,
+    target: Attr,
+}
 
 impl Warehouse {
     /// For a table that has just got a name away from its directory. A share that has come meanwhile may have missed it.
@@ -31,14 +38,7 @@ impl Warehouse {
     /// point: the entry and the pointer are valid before and after it. Returns the new path.
     pub(super) async fn move_table(&self, table: &Found, old: Locked<'_>, new: Locked<'_>) -> Result<String> {
         let from = &table.dir.path;
-        let to = self.default_path(new.namespace, new.name).await?;
-        let to = if from.ends_with(&to) { with_suffix(&to) } else { to };
-        self.check_policies(&table.dir, Some(&to), new.namespace, new.name).await?;
-
-        let source = self.root.fs.metadata(join(split(from).0, "")).await?;
-        let target = self.root.fs.metadata(&new.namespace.dir.path).await?;
-        self.check_movable(&table.dir, &source, &target).await?;
-        Box::pin(self.adopt(table, &source, &target, Pass::Check)).await?;
+        let Plan { to, source, target } = self.check_move(table, new.namespace, new.name).await?;
         self.prepare_files(&table.dir, &table.pointer, &to).await?;
 
         let moving = Move { to: to.clone(), name: new.namespace.name_for(&to, new.name) };
@@ -58,6 +58,20 @@ impl Warehouse {
             tracing::debug!(%error, "the pointer of a table still announces its move");
         }
         Ok(to)
+    }
+
+    /// Fails if the caller cannot move a table into a namespace.
+    pub(super) async fn check_move(&self, table: &Found, namespace: &Namespace, name: &str) -> Result<Plan> {
+        let from = &table.dir.path;
+        let source = self.root.fs.metadata(join(split(from).0, "")).await?;
+        let target = self.root.fs.metadata(&namespace.dir.path).await?;
+        self.check_movable(&table.dir, &source, &target).await?;
+
+        let to = self.default_path(namespace, name).await?;
+        let to = if from.ends_with(&to) { with_suffix(&to) } else { to };
+        self.check_policies(&table.dir, Some(&to), namespace, name).await?;
+        Box::pin(self.adopt(table, &source, &target, Pass::Check)).await?;
+        Ok(Plan { to, source, target })
     }
 
     /// The move itself would refuse these too, but only after the table's permissions have changed.

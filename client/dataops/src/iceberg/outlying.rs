@@ -27,7 +27,7 @@ pub(crate) async fn any(fs: &Fs, path: &str) -> Result<bool> {
 }
 
 /// Precedes a change of the permissions at a canonical path. Moves each table into its namespace that has only its name
-/// or only its files below the path. Returns notes.
+/// or only its files below the path, or fails if one has data. Returns notes.
 pub(crate) async fn gather(fs: &Fs, top: &str) -> Result<Vec<String>> {
     if is_namespace(fs, top).await? != Some(true) {
         return Ok(Vec::new());
@@ -40,19 +40,28 @@ pub(crate) async fn gather(fs: &Fs, top: &str) -> Result<Vec<String>> {
 
     let warehouse = Warehouse::at(fs, bucket, split(bucket).1).await?;
     let top = &top[root.len()..];
-    Box::pin(warehouse.gather(|table| is_within(&table.name, top) != is_within(&table.directory, top))).await
+    let is_divided = |table: &TableLink| is_within(&table.name, top) != is_within(&table.directory, top);
+    Box::pin(warehouse.gather(Movable::Empty, is_divided)).await
 }
 
-/// As [`gather`], for all tables of a volume that is a bucket.
+/// Moves all tables of a volume that is a bucket into their namespaces, after a promotion has ended its jobs.
 pub(crate) async fn gather_all(fs: &Fs, volume: &Volume) -> Result<Vec<String>> {
     let name = &volume.info().name;
     let view = Fs::of_volume(fs.client().clone(), fs.cred().clone(), name).await?;
     let warehouse = Warehouse::at(&view, "", name).await?;
-    Box::pin(warehouse.gather(|table| !is_within(&table.directory, split(&table.name).0))).await
+    Box::pin(warehouse.gather(Movable::All, |table| !is_within(&table.directory, split(&table.name).0))).await
+}
+
+/// A client may repeat a delete with the paths from before a move, and match no file. So a table with data keeps its
+/// name only in a move that no job can be running across.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Movable {
+    Empty,
+    All,
 }
 
 impl Warehouse {
-    async fn gather(&self, is_wanted: impl Fn(&TableLink) -> bool) -> Result<Vec<String>> {
+    async fn gather(&self, movable: Movable, is_wanted: impl Fn(&TableLink) -> bool) -> Result<Vec<String>> {
         let bucket = self.path_in_volume().await?;
         let mut search = TableSearch::new(None, bucket);
         search.is_bucket = true;
@@ -60,15 +69,15 @@ impl Warehouse {
         let mut notes = Vec::new();
         for table in current(&self.cluster, &self.root.volume, search).await?.iter().filter(|table| is_wanted(table)) {
             let [name, from] = [&table.name, &table.directory].map(|path| path.strip_prefix(bucket).unwrap_or(path));
-            match Box::pin(self.move_home(name)).await {
+            match Box::pin(self.move_home(name, movable)).await {
                 Ok(to) => notes.push(format!(
                     "the files of the table {name} were in {from}, and have moved to {to}: restart the jobs that use it"
                 )),
                 Err(super::Error::Other(error)) if error.is_transient() => return Err(error),
                 Err(error) => {
                     return Err(Error::Conflict(format!(
-                        "the table {name} has its files in {from}, and they cannot move to its namespace ({error}): have \
-                         an administrator do this, or rename the table back"
+                        "the table {name} has its files in {from}, and they cannot move to its namespace ({error}): stop \
+                         its jobs, and have its owner or an administrator rename it, and back"
                     )));
                 }
             }
@@ -76,7 +85,7 @@ impl Warehouse {
         Ok(notes)
     }
 
-    async fn move_home(&self, path: &str) -> super::Result<String> {
+    pub(super) async fn move_home(&self, path: &str, movable: Movable) -> super::Result<String> {
         let (dir, escaped) = split(path);
         let gone = || super::Error::NoNamespace(dir.into());
         let namespace = Namespace::of(self.directory(dir).await?.ok_or_else(gone)?).await?.ok_or_else(gone)?;
@@ -87,6 +96,9 @@ impl Warehouse {
         // Another caller was faster.
         if split(&found.dir.path).0 == dir {
             return Ok(found.dir.path);
+        }
+        if movable == Movable::Empty && !self.is_empty(&found).await? {
+            return Err(super::error::invalid("jobs may be using them"));
         }
         self.move_table(&found, table, table).await
     }

@@ -37,7 +37,7 @@ impl Warehouse {
         let is_inside = split(&found.dir.path).0 == target.dir.path
             || source.dir.path == target.dir.path && is_within(&found.dir.path, &target.dir.path);
 
-        if is_inside || self.may_lie_outside(&found.dir, &target).await? {
+        if is_inside || Box::pin(self.may_stray(&found, &target)).await? {
             self.check_policies(&found.dir, None, &target, &to.name).await?;
             let name = Some(target.name_for(&found.dir.path, &to.name));
             let change = |pointer| Pointer { name: name.clone(), moving: None, ..pointer };

@@ -71,7 +71,11 @@ impl Warehouse {
         }
 
         loop {
-            let (_, found) = self.find(name).await?;
+            let (namespace, found) = self.find(name).await?;
+            if self.is_stray(&found, &namespace) && Box::pin(self.settle(&found, &namespace, name)).await? {
+                continue;
+            }
+
             let files = self.files(&found.dir);
             match files.metadata(&found.pointer.metadata).await {
                 Ok((metadata, _share)) if is_in_place(&metadata, &files) => {
