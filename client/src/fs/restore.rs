@@ -446,6 +446,7 @@ impl Job<'_> {
         // In this order, a concurrent search either finds the copy or has restricted the original.
         let protect = async {
             self.mark(made.ino, marks).await?;
+            self.note_restored(source, made.ino).await?;
             self.keep_policies(source, made.ino).await
         };
         if let Err(error) = Box::pin(protect).await {
@@ -529,6 +530,7 @@ impl Job<'_> {
 
         let (file, made) = self.now.create_tmpfile(cred, parent, 0o600).await?;
         Box::pin(self.mark(made.ino, marks)).await?;
+        Box::pin(self.note_restored(source, made.ino)).await?;
         self.share_chunks(source, made.ino, parent).await?;
         self.set_attributes(source, made.ino).await?;
 

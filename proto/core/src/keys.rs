@@ -334,7 +334,17 @@ pub(crate) fn ended_epochs(space: SpaceId, inode: Birth) -> Bytes {
     Key::of(GUARDS).u64(space.0).u8(11).u64(inode.ino.0).u64(inode.time.secs as u64).u32(inode.time.nanos).done()
 }
 
-/// The name of an inode with [`ended_shares`], by a hash of its path or its directory's.
+/// The first inode that a restored one stands for.
+pub(crate) fn restored_original(space: SpaceId, copy: Birth) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(12).u64(copy.ino.0).u64(copy.time.secs as u64).u32(copy.time.nanos).done()
+}
+
+/// The restored copies of an inode that have [`ended_shares`].
+pub(crate) fn unshared_copies(space: SpaceId, inode: Birth) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(13).u64(inode.ino.0).u64(inode.time.secs as u64).u32(inode.time.nanos).done()
+}
+
+/// The name of an inode with [`ended_shares`], by a hash of its place.
 pub(crate) fn unshared_entry(space: SpaceId, dir: u64, inode: Birth) -> Bytes {
     Key::of(GUARDS)
         .u64(space.0)

@@ -128,7 +128,8 @@ impl Op {
             | Op::Revise { .. }
             | Op::RmdirUnless { .. }
             | Op::PinFor { .. }
-            | Op::SwapAcl { .. } => FeatureLevel::REFERENCES,
+            | Op::SwapAcl { .. }
+            | Op::NoteRestored { .. } => FeatureLevel::REFERENCES,
             Op::LeaseForRemoval { .. } => FeatureLevel::TREE_REMOVAL,
             Op::Mirror(MirrorOp::CarrySnapshots { .. }) | Op::CopyFromSnapshot { .. } => FeatureLevel::BACKUP,
             Op::Mirror(MirrorOp::VerifyDeep) => FeatureLevel::RECOVERY,

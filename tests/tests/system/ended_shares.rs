@@ -341,3 +341,44 @@ fn an_undone_rollback_leaves_a_moved_directory_its_share() {
     admin.run("weft share /datasets/b --with g:ops --remove; weft volume promote one --as datasets");
     olga.fails("weft cat /datasets/a/x/f", "permission denied");
 }
+
+#[test]
+#[ignore = "system tier: needs root, which acts as each user's own uid"]
+fn a_share_stays_removed_if_what_stood_in_for_it_has_moved() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let olga = user(&admin, "olga", "--group ops");
+    admin.run("echo 1 >f; weft team init risk");
+
+    let restore = "weft rm -r /$v/a/x; weft restore /$v/a/x";
+    let twice = format!("{restore}; weft snapshot create $v@t; {restore}");
+    for (v, replace, change, unshared) in [
+        ("restored", restore, "a/x b/x", "b/x"),
+        ("twice", &twice, "a/x b/x", "b"),
+        ("parent", restore, "a c", "c/x"),
+        ("part", restore, "a/x/f b/g", "b/g"),
+        ("replaced", "weft rm /$v/a/x/f; weft put f /$v/a/x/f", "a/x b/x", "b/x/f"),
+    ] {
+        let (from, to) = change.split_once(' ').unwrap();
+        admin.run(&format!(
+            "v={v}; weft volume create $v; weft share /$v --with g:risk --write; weft share /$v --with others --remove
+            weft mkdir -p /$v/a/x /$v/b /$v/kept; weft put f /$v/a/x/f; weft put f /$v/kept/f
+            weft share /$v/a/x --with g:ops; weft share /$v/kept --with g:ops; weft snapshot create $v@s
+            {replace}; weft mv /$v/{from} /$v/{to}; weft rm -r /$v/kept
+            weft share /$v/{unshared} --with g:ops --remove; weft snapshot rollback $v@s"
+        ));
+        olga.fails(&format!("weft cat /{v}/a/x/f"), "permission denied");
+        olga.run(&format!("weft cat /{v}/kept/f"));
+    }
+
+    // The original also decides for its copy, and a copy at another path for nothing.
+    admin.run(
+        "weft mkdir /datasets/x; weft put f /datasets/x/f; weft share /datasets/x --with g:ops
+        weft snapshot create datasets@s; weft rm -r /datasets/x; weft restore /datasets/x; weft mv /datasets/x /datasets/y
+        weft restore /datasets/x/f --to /datasets/g; weft share /datasets/g --with g:ops --remove
+        weft snapshot rollback datasets@s --keep undone",
+    );
+    olga.run("weft cat /datasets/x/f");
+    admin.run("weft share /datasets/x --with g:ops --remove; weft volume promote undone --as datasets");
+    olga.fails("weft cat /datasets/y/f", "permission denied");
+}

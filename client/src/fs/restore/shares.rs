@@ -1,7 +1,9 @@
 //! Keeps a restore from bringing back the [shares that have ended](weft_core::access::ended_shares).
 
 use weft_core::governance::{GovernAnswer, VolumeAsk};
+use weft_core::ids::Ino;
 use weft_core::namespace::inode::{Attr, Kind};
+use weft_core::namespace::op::Op;
 
 use super::Job;
 use crate::Result;
@@ -10,8 +12,7 @@ use crate::governance::{is_too_new, unexpected};
 impl Job<'_> {
     /// The attributes of a snapshot's inode, with the ACLs and the mode that its copy may have.
     pub(super) async fn without_ended_shares(&self, source: Attr) -> Result<Attr> {
-        let may_be_shared = source.kind != Kind::Symlink && source.mode & 0o077 != 0 || source.acl.is_some();
-        if !may_be_shared || !self.fs.client.is_authenticated() {
+        if !self.may_be_shared(&source) {
             return Ok(source);
         }
 
@@ -28,5 +29,23 @@ impl Job<'_> {
             Err(error) if is_too_new(&error) => Ok(source),
             Err(error) => Err(error),
         }
+    }
+
+    /// From now on, a share that ends for the copy ends for its original too. A copy at another path stands alone.
+    pub(super) async fn note_restored(&self, source: &Attr, copy: Ino) -> Result<()> {
+        if self.options.to.is_some() || !self.may_be_shared(source) {
+            return Ok(());
+        }
+
+        let op = Op::NoteRestored { ino: copy, epoch: self.then.epoch(), original: source.ino };
+        match self.now.apply(&self.fs.cred, op).await {
+            Err(error) if !is_too_new(&error) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    fn may_be_shared(&self, inode: &Attr) -> bool {
+        let is_open = inode.kind != Kind::Symlink && inode.mode & 0o077 != 0 || inode.acl.is_some();
+        is_open && self.fs.client.is_authenticated()
     }
 }

@@ -216,6 +216,7 @@ code_enum!(Op {
     170 => RmdirUnless { parent, name, dir, xattr, value },
     171 => PinFor { id, dir },
     231 => SwapAcl { ino, entry, is_default, old, new },
+    232 => NoteRestored { ino, epoch, original },
     190 => CopyFromSnapshot { epoch, source, offset, target, len },
     200 => Mirror(op),
     210 => LeaseForRemoval { dirs },

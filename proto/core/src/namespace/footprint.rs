@@ -146,7 +146,7 @@ impl Op {
                 attributes(target, WriteLeaseRule::Copy { volume: *source_volume, source: *source })
             }
             Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. } => inode(ino, WriteBack),
-            Op::SwapAcl { ino, .. } => inode(ino, Release),
+            Op::SwapAcl { ino, .. } | Op::NoteRestored { ino, .. } => inode(ino, Release),
             Op::Tmpfile { parent, .. } => Footprint { uses: Some(*parent), ..none },
             // A lock holder commits before it unlocks, which a write lease on an older file would prevent.
             Op::Lock { ino, .. } => Footprint { uses: Some(*ino), write_lease: WriteThrough, ..none },

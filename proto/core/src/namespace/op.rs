@@ -131,6 +131,9 @@ pub enum Op {
     /// `entry` is the inode's name, or `..` if a promotion repeats a removal. It also serves sealed inodes, and colleagues in a
     /// shared tree. `Done`.
     SwapAcl { ino: Ino, entry: Bytes, is_default: bool, old: Bytes, new: Bytes },
+    /// Records that the caller's inode takes the place of `original` in a snapshot, so that a share which ends for one of
+    /// them ends for both. It has no effect if they are at different paths. `Done`.
+    NoteRestored { ino: Ino, epoch: crate::ids::Epoch, original: Ino },
 }
 
 impl Op {
@@ -154,6 +157,7 @@ impl Op {
             | Op::CopyFromSnapshot { .. }
             | Op::SetXattr { .. }
             | Op::SwapAcl { .. }
+            | Op::NoteRestored { .. }
             | Op::MakeJunction { .. }
             | Op::Lease { .. }
             | Op::TakeSnapshot { .. }

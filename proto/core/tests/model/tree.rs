@@ -205,6 +205,7 @@ impl Tree {
             | Op::RmdirUnless { .. }
             | Op::PinFor { .. }
             | Op::SwapAcl { .. }
+            | Op::NoteRestored { .. }
             | Op::Label { .. }
             | Op::Reserve { .. }
             | Op::LeaseForRemoval { .. }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use weft_core::codec;
-use weft_core::ids::{GroupId, VolumeId};
+use weft_core::ids::{Epoch, GroupId, VolumeId};
 use weft_core::limits::{MAX_COMMIT_EXTENTS, MAX_FILE, MAX_SYMLINK, MAX_XATTR_VALUE};
 use weft_core::name::{Name, XattrName};
 use weft_core::namespace::atime::Access;
@@ -266,6 +266,9 @@ fn wire_op(op: &Op) -> WireOp {
             old: old.clone(),
             new: new.clone(),
         }),
+        Op::NoteRestored { ino, epoch, original } => {
+            WireOp::NoteRestored(pb::NoteRestored { ino: ino.0, epoch: epoch.0, original: original.0 })
+        }
         Op::PinFor { id, dir } => WireOp::PinFor(pb::PinFor { id: *id, dir: dir.0 }),
         Op::Seal { dir, entries } => WireOp::Seal(pb::Seal { dir: dir.0, entries: seal_entries(entries) }),
         Op::PutFiles { dir, mode, files: of } => {
@@ -340,7 +343,7 @@ fn parse_op(wire: WireOp) -> Result<Op, Refusal> {
             }
         }
         WireOp::CopyFromSnapshot(pb::CopyFromSnapshot { epoch, source, offset, target, len }) => {
-            let epoch = weft_core::ids::Epoch(epoch);
+            let epoch = Epoch(epoch);
             Op::CopyFromSnapshot { epoch, source: parse_ino(source)?, offset, target: parse_ino(target)?, len }
         }
         WireOp::SetXattr(pb::SetXattr { ino, name, value, mode }) => {
@@ -399,6 +402,9 @@ fn parse_op(wire: WireOp) -> Result<Op, Refusal> {
         },
         WireOp::SwapAcl(pb::SwapAcl { ino, entry, is_default, old, new }) => {
             Op::SwapAcl { ino: parse_ino(ino)?, entry, is_default, old, new }
+        }
+        WireOp::NoteRestored(pb::NoteRestored { ino, epoch, original }) => {
+            Op::NoteRestored { ino: parse_ino(ino)?, epoch: Epoch(epoch), original: parse_ino(original)? }
         }
         WireOp::PinFor(pb::PinFor { id, dir }) => Op::PinFor { id, dir: parse_ino(dir)? },
         WireOp::Seal(pb::Seal { dir, entries }) => {

@@ -221,6 +221,11 @@ fn op() -> impl Strategy<Value = Op> {
             xattr,
             value
         }),
+        (ino(), any::<u64>(), ino()).prop_map(|(ino, epoch, original)| Op::NoteRestored {
+            ino,
+            epoch: Epoch(epoch),
+            original
+        }),
         (any::<u64>(), ino()).prop_map(|(id, dir)| Op::PinFor { id, dir }),
         (ino(), blob(), any::<bool>(), blob(), blob()).prop_map(|(ino, entry, is_default, old, new)| Op::SwapAcl {
             ino,

@@ -6,15 +6,17 @@
 //! - For an inode that still exists, it merely names the entries, and the present ACL has their limits.
 //! - An older state that has [seen](lineage) a removal is not limited by it, unless the inode was deleted in its place.
 //! - An inode that has moved follows the records of its former directories, with their present ACLs, and not of its new ones.
-//! - An inode that is gone also follows the records of those that took its path later, such as a restored copy.
+//! - An inode that is gone also follows the records of those that [stand in](stand_ins) for it.
 
 mod lineage;
 mod passages;
+mod stand_ins;
 mod store;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::lineage::Lineage;
+pub(crate) use self::stand_ins::note_restored;
 pub(crate) use self::store::{REPEATED, record};
 use super::group_gids::GROUP_GIDS;
 use super::guard::{seen, split};
@@ -88,8 +90,8 @@ impl<'a> Present<'a> {
         let (_, anchor) = &ours[0];
 
         // A removal that is under way in a snapshot misses the inodes that are deleted before it reaches them.
-        let lineage = self.lineage(volume, epoch, &theirs[depth..], &ours)?;
-        let lineage = (depth == 0 || lineage.has_moved).then_some(&lineage);
+        let history = self.lineage(volume, epoch, &theirs[depth..], &ours)?;
+        let lineage = (depth == 0 || history.has_moved).then_some(&history);
 
         // The inodes below the anchor are absent here, so only their records tell their limits.
         let mut recorded = self.left_behind(&theirs[depth..], &ours, lineage)?;
@@ -100,10 +102,14 @@ impl<'a> Present<'a> {
             let mut limits = self.recorded(*birth, lineage)?;
             if nth < depth {
                 // Only within one volume do the numbers tell that a namesake came earlier.
-                let namesakes = store::namesakes(self.view, volume, epoch, birth.ino, each)?;
-                for later in namesakes.into_iter().filter(|other| other.ino > birth.ino || volume != self.volume) {
+                let mut namesakes = stand_ins::namesakes(self.view, volume, epoch, birth.ino, each)?;
+                namesakes.retain(|other| other.ino > birth.ino || volume != self.volume);
+                let copies =
+                    stand_ins::copies(self.view, self.space, *birth)?.into_iter().map(|copy| (copy, Some(&history)));
+
+                for (other, lineage) in namesakes.into_iter().map(|other| (other, lineage)).chain(copies) {
                     // Another inode's record only takes rights away.
-                    limits.extend(self.recorded(later, lineage)?.into_iter().filter(|(who, _)| mentions(inode, *who)));
+                    limits.extend(self.recorded(other, lineage)?.into_iter().filter(|(who, _)| mentions(inode, *who)));
                 }
             }
 

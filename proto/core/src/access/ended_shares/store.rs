@@ -1,26 +1,20 @@
 //! Writes and reads the records of ended shares.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::xxh3_64;
 
-use super::{access_acl, chain, is_named, named, rights_of};
-use crate::access::guard::{Target, path_of, seen};
+use super::{access_acl, chain, is_named, named, rights_of, stand_ins};
 use crate::access::{Acl, EXECUTE, READ, WRITE, Who};
 use crate::governance::hints::Birth;
 use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
 use crate::name::Name;
 use crate::namespace::fail::Fail;
-use crate::namespace::inode::{Dirent, Inode, Kind};
+use crate::namespace::inode::Inode;
 use crate::namespace::tx::Tx;
 use crate::namespace::{names, records};
 use crate::view::{View, ViewError};
 use crate::{codec, keys};
-
-/// The most entries that one lookup by path reads.
-const MAX_BUCKET: usize = 1024;
 
 /// The last rights of each entry that has ever lost some, by the volume in which they were set.
 pub(super) type Record = BTreeMap<(Who, VolumeId), u8>;
@@ -73,6 +67,8 @@ pub(crate) fn record(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, n
     record.extend(entries.into_iter().map(|who| ((who, tx.volume), rights_of(new, who))));
     tx.out.put(keys::ended_shares(space, birth), codec::encode(&Stored::from_iter(record.into_iter().chain(passages))));
 
+    stand_ins::index_copy(tx, birth)?;
+
     // A lookup by path also finds the directories above.
     let mut is_top = false;
     for (who, rights) in lost {
@@ -84,8 +80,7 @@ pub(crate) fn record(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, n
 
     let indexed = names::name_of(&tx.out, tx.volume, before.parent, ino)?;
     if let Some(name) = indexed.or(Name::parse(entry.clone()).ok()) {
-        let bucket = bucket(tx.group, tx.volume, None, ino, before)?;
-        tx.out.put(keys::unshared_entry(space, bucket, birth), codec::encode(&(name, birth)));
+        stand_ins::index_namesake(tx, ino, before, name)?;
     }
     Ok(())
 }
@@ -111,39 +106,6 @@ fn stored(view: &dyn View, space: SpaceId, inode: Birth) -> Result<Stored, ViewE
 /// The shares and the passages.
 fn parts(stored: Stored) -> (Record, Record) {
     stored.into_iter().partition(|(_, rights)| *rights != CLOSED_PASSAGE)
-}
-
-/// The inodes that got a record while they had the path of this one. In doubt, all files of its directory count.
-pub(super) fn namesakes(
-    view: &dyn View,
-    volume: VolumeId,
-    epoch: Option<Epoch>,
-    ino: Ino,
-    inode: &Inode,
-) -> Result<Vec<Birth>, Fail> {
-    let range = keys::unshared_entries(records::head(view, volume)?.space, bucket(view, volume, epoch, ino, inode)?);
-    let mut entries: Vec<(Name, Birth)> = Vec::new();
-    records::scan(view, range, |key, value| {
-        entries.push(codec::decode(value).map_err(|err| records::damaged(key, &err))?);
-        Ok(if entries.len() < MAX_BUCKET { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
-    })?;
-
-    let layers = seen(view, volume, epoch)?;
-    let own = Some(Dirent::Inode { ino, kind: inode.kind });
-    let mut found = Vec::new();
-    for (name, birth) in &entries {
-        if entries.len() == MAX_BUCKET || records::dirent(&layers, volume, inode.parent, name)? == own {
-            found.push(*birth);
-        }
-    }
-    Ok(found)
-}
-
-/// A hash of a directory's path in its volume or snapshot. No index has the names of files, so theirs comes from the parent's.
-fn bucket(view: &dyn View, volume: VolumeId, epoch: Option<Epoch>, ino: Ino, inode: &Inode) -> Result<u64, ViewError> {
-    let path = |ino| path_of(view, volume, &Target { epoch, ino, name: None });
-    let whole = if inode.kind == Kind::Directory { path(ino)? } else { path(inode.parent)? + "/" };
-    Ok(xxh3_64(whole.strip_prefix(&path(Ino::ROOT)?).unwrap_or(&whole).as_bytes()))
 }
 
 /// Whether the directories above lack these rights too, up to one that has a record for the entry.

@@ -199,6 +199,7 @@ impl<'a> Judge<'a> {
             | Op::Setattr { ino, .. }
             | Op::SetXattr { ino, .. }
             | Op::SwapAcl { ino, .. }
+            | Op::NoteRestored { ino, .. }
             | Op::RemoveXattr { ino, .. }
             | Op::Seal { dir: ino, .. }
             | Op::Discard { dir: ino }

@@ -71,6 +71,9 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
         Op::SetXattr { ino, name, value, mode } => xattr::set(tx, *ino, name, value, *mode),
         Op::RemoveXattr { ino, name } => xattr::remove(tx, *ino, name),
         Op::SwapAcl { ino, entry, is_default, old, new } => swap_acl::swap(tx, *ino, entry, *is_default, old, new),
+        Op::NoteRestored { ino, epoch, original } => {
+            crate::access::ended_shares::note_restored(tx, *ino, *epoch, *original).map(|()| Outcome::Done)
+        }
         Op::MakeJunction { parent, name, slot } => junction::make(tx, *parent, name, *slot),
         Op::RemoveJunction { parent, name } => junction::remove(tx, *parent, name),
         Op::Lease { dir, numbers } => lease::acquire_write(tx, *dir, *numbers, None),
