@@ -144,9 +144,14 @@ def test_bad_commits_change_nothing(lake):
     assert lake.files(name).count(".json") == before.count(".json")
 
 
-def test_a_repeated_commit_counts_once(lake):
+@pytest.mark.parametrize("first_name", ["sales.orders", "staging.orders"])
+def test_a_repeated_commit_counts_once(lake, first_name):
     name, catalog = lake.warehouse()
-    transaction = create(catalog).transaction()
+    catalog.create_namespace("staging")
+    create(catalog, name=first_name)
+    if first_name != "sales.orders":
+        catalog.rename_table(first_name, "sales.orders")
+    transaction = catalog.load_table("sales.orders").transaction()
     transaction.append(rows(1))
     parts = {"requirements": transaction._requirements, "updates": transaction._updates}
     body = {key: [json.loads(each.model_dump_json()) for each in all] for key, all in parts.items()}
@@ -359,8 +364,52 @@ def test_a_renamed_table_has_no_data_outside_its_namespace(lake, tmp_path):
     wait_until(lambda: os.path.exists(sales))
     os.chmod(sales, 0o700)
     catalog.load_table("sales.closed").transaction().append(rows(3))
-    assert not [file for file in lake.files(f"{name}/staging").splitlines() if ".iceberg" not in file]
+    left = {file.split("/", 2)[2] for file in lake.files(f"{name}/staging").splitlines() if ".iceberg" not in file}
+    assert left == {"filled", "closed"} and "has moved" in lake.weft("cat", f"/{name}/staging/filled")
     wait_until(lambda: not any(may_read(lake, key, name, f"sales/{table}") for table in ("full", "filled", "closed")))
+
+
+def test_a_job_from_before_a_move_writes_nothing_outside_the_namespace(lake):
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    create(catalog, name="staging.pay")
+    stale = catalog.rename_table("staging.pay", "sales.pay")
+    catalog.load_table("sales.pay").append(rows(1))
+
+    with pytest.raises(OSError):
+        stale.append(rows(2))
+    assert "staging/pay/" not in lake.files(name)
+    assert numbers(create(catalog, 3, name="staging.pay")) == [3] and numbers(stale.refresh()) == [1]
+
+
+def test_a_table_leaves_the_namespace_below_its_own(lake, tmp_path):
+    _, key = user(lake, tmp_path, 2021)
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("sales.eu")
+    create(catalog, name="sales.eu.renamed")
+    catalog.rename_table("sales.eu.renamed", "sales.renamed").append(rows(1))
+    create(catalog, 2, name="sales.placed", location=f"s3://{name}/sales/eu/placed")
+
+    share = ("share", f"/{name}/sales/eu", "--with", "others", "--remove")
+    assert "rename it, and back" in failure(*share)
+    catalog.rename_table("sales.placed", "sales.other")
+    catalog.rename_table("sales.other", "sales.placed")
+    lake.weft(*share)
+    assert [numbers(lake.catalog(name, key).load_table(f"sales.{table}")) for table in ("renamed", "placed")] == [[1], [2]]
+
+
+def test_a_share_concludes_the_move_that_follows_a_first_commit(lake, tmp_path):
+    colleague, key = user(lake, tmp_path, 2022)
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    create(catalog, 1, name="staging.pay")
+    register_as(catalog, "staging.pay", "sales.pay")
+
+    path = f"/{name}/staging/pay/.weft-table.json"
+    (tmp_path / "pointer").write_text(json.dumps(json.loads(lake.weft("cat", path)) | {"owns_directory": True}))
+    lake.weft("put", tmp_path / "pointer", path)
+    assert "have moved" in warnings("share", f"/{name}/sales", "--with", f"u:{colleague}")
+    assert may_read(lake, key, name, "sales/pay")
 
 
 @pytest.mark.parametrize("first", ["sales", "staging"])
@@ -379,12 +428,12 @@ def test_a_share_reaches_a_table_whose_files_are_elsewhere_or_is_refused(lake, t
     catalog.rename_table("sales.other", "sales.pay")
     catalog.rename_table("staging.empty", "sales.empty")
     assert "sales/empty" in warnings(*share)
-    assert numbers(lake.catalog(name, key).load_table("sales.pay")) == [1] and "staging/pay" not in lake.files(name)
+    assert numbers(lake.catalog(name, key).load_table("sales.pay")) == [1] and "staging/pay/" not in lake.files(name)
 
     lake.weft("share", f"/{name}/sales", "--with", f"u:{colleague}", "--with", "others", "--remove")
     lake.weft("snapshot", "rollback", f"{name}@open")
     assert numbers(catalog.load_table("sales.pay")) == [1]
-    assert not may_read(lake, key, name, "sales/pay") and "staging/pay" not in lake.files(name)
+    assert not may_read(lake, key, name, "sales/pay") and "staging/pay/" not in lake.files(name)
 
 
 def test_a_table_that_moves_gets_the_permissions_of_its_new_namespace(lake, tmp_path):

@@ -1,6 +1,6 @@
 //! Moves a table's directory into its namespace, where it gets the shares and policies of a table that was created there.
 
-use weft_client::Attr;
+use weft_client::{Attr, Expect, RenameMode};
 use weft_core::access::{EXECUTE, WRITE};
 
 use super::Warehouse;
@@ -16,6 +16,8 @@ use crate::error::At;
 use crate::governance::inspect_all;
 use crate::path::{join, split};
 use crate::sharing::{self, Pass};
+
+const NOTICE: &str = "An Iceberg table has moved from here. Remove this file once all jobs that used it have ended.\n";
 
 /// A table's new path, and its parents before and after the move.
 pub(super) struct Plan {
@@ -41,11 +43,14 @@ impl Warehouse {
         let Plan { to, source, target } = self.check_move(table, new.namespace, new.name).await?;
         self.prepare_files(&table.dir, &table.pointer, &to).await?;
 
+        let is_outlying = !self.is_inside(from, old.namespace).await?;
+        let mode = if is_outlying { RenameMode::Whiteout } else { RenameMode::Replace };
+
         let moving = Move { to: to.clone(), name: new.namespace.name_for(&to, new.name) };
         let moved = async {
             self.change_pointer(old, |pointer| Pointer { moving: Some(moving.clone()), ..pointer }).await?;
             Box::pin(self.adopt(table, &source, &target, Pass::Change)).await?;
-            match self.root.fs.rename(from, &to).await.map_err(crate::Error::from) {
+            match self.root.fs.rename_with(from, &to, mode).await.map_err(crate::Error::from) {
                 Err(error) if error.is_transient() => Err(Error::Unknown(error.to_string())),
                 renamed => Ok(renamed?),
             }
@@ -53,11 +58,25 @@ impl Warehouse {
         let keeps_name = (&old.namespace.dir.path, old.name) == (&new.namespace.dir.path, new.name);
         self.enter(new, &to, keeps_name.then_some(from), moved).await?;
 
+        if is_outlying && let Err(error) = Box::pin(self.leave_notice(from)).await {
+            tracing::debug!(%error, from, "a whiteout stays in the place of a table");
+        }
+
         // The next load does this too.
         if let Err(error) = self.change_pointer(new, |pointer| pointer).await {
             tracing::debug!(%error, "the pointer of a table still announces its move");
         }
         Ok(to)
+    }
+
+    /// A job that has loaded an outlying table would make its directory again, out of reach of the namespace's shares and
+    /// policies. So the move leaves a whiteout there, and this replaces that with a file.
+    async fn leave_notice(&self, path: &str) -> Result<()> {
+        let (parent, name) = split(path);
+        if let Some(dir) = self.directory(parent).await? {
+            dir.put(name, NOTICE.into(), None, Expect::Any).await?;
+        }
+        Ok(())
     }
 
     /// Fails if the caller cannot move a table into a namespace.

@@ -17,7 +17,7 @@ use super::pointer::{POINTER, Pointer};
 use super::{Warehouse, releases};
 use crate::dir::{Dir, encode};
 use crate::error::At;
-use crate::path::split;
+use crate::path::{is_within, split};
 use crate::release::{FileLock, Source};
 
 pub(crate) const PROPERTIES: &str = "namespace.json";
@@ -206,6 +206,20 @@ impl Warehouse {
     pub(super) async fn namespace(&self, namespace: &[String]) -> Result<Namespace> {
         let Some(dir) = self.directory(&namespace_path(namespace)?).await? else { return Err(no_namespace(namespace)) };
         Namespace::of(dir).await?.ok_or_else(|| no_namespace(namespace))
+    }
+
+    /// Whether this namespace is the nearest above a path.
+    pub(super) async fn is_inside(&self, path: &str, namespace: &Namespace) -> Result<bool> {
+        let mut above = split(path).0;
+        while above != namespace.dir.path && is_within(above, &namespace.dir.path) {
+            if let Some(dir) = self.directory(above).await?
+                && Namespace::of(dir).await?.is_some()
+            {
+                return Ok(false);
+            }
+            above = split(above).0;
+        }
+        Ok(above == namespace.dir.path)
     }
 
     /// An entry that leads to no table of that name is left over from an interrupted call, and counts as absent.

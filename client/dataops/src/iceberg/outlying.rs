@@ -97,7 +97,8 @@ impl Warehouse {
         if split(&found.dir.path).0 == dir {
             return Ok(found.dir.path);
         }
-        if movable == Movable::Empty && !self.is_empty(&found).await? {
+        // The next load would move a stray table.
+        if movable == Movable::Empty && !self.is_stray(&found, &namespace) && !self.is_empty(&found).await? {
             return Err(super::error::invalid("jobs may be using them"));
         }
         self.move_table(&found, table, table).await

@@ -6,7 +6,6 @@ use super::namespaces::{Found, Namespace};
 use super::pointer::Pointer;
 use super::table::{Listing, swap_pointer};
 use super::{TableName, Warehouse, releases};
-use crate::path::{is_within, split};
 use crate::release::FileLock;
 
 /// A name in a namespace whose lock is held.
@@ -34,8 +33,7 @@ impl Warehouse {
             Locked { namespace: &source, name: &from.name, lock: earlier.as_ref().or(later.as_ref()).unwrap_or(&lock) };
         let new = Locked { namespace: &target, name: &to.name, lock: &lock };
         let found = self.find_locked(old).await?;
-        let is_inside = split(&found.dir.path).0 == target.dir.path
-            || source.dir.path == target.dir.path && is_within(&found.dir.path, &target.dir.path);
+        let is_inside = self.is_inside(&found.dir.path, &target).await?;
 
         if is_inside || Box::pin(self.may_stray(&found, &target)).await? {
             self.check_policies(&found.dir, None, &target, &to.name).await?;

@@ -21,6 +21,10 @@ impl Warehouse {
         if !self.cluster.client().is_authenticated() {
             return Ok(true);
         }
+        // In a namespace below its own, it would not count as stray.
+        if is_within(&table.dir.path, &namespace.dir.path) {
+            return Ok(false);
+        }
 
         let own = &table.dir.attr;
         let parent = self.root.fs.metadata(join(split(&table.dir.path).0, "")).await?;

@@ -125,7 +125,13 @@ impl Commit {
     /// conflict the writer would add the same rows again, or delete the files of the snapshot.
     pub(crate) fn is_part_of(&self, table: &Metadata) -> bool {
         let is_known = |new: &Snapshot| {
-            table.snapshot(new.snapshot_id).is_some_and(|known| known.manifest_list == new.manifest_list)
+            table.snapshot(new.snapshot_id).is_some_and(|known| {
+                let is_relocated = || {
+                    Location::new(&table.location).file(&new.manifest_list).is_err()
+                        && (known.timestamp_ms, &known.summary) == (new.timestamp_ms, &new.summary)
+                };
+                known.manifest_list == new.manifest_list || is_relocated()
+            })
         };
         self.added_snapshots().next().is_some() && self.added_snapshots().all(is_known)
     }
