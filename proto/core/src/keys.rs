@@ -344,6 +344,11 @@ pub(crate) fn unshared_copies(space: SpaceId, inode: Birth) -> Bytes {
     Key::of(GUARDS).u64(space.0).u8(13).u64(inode.ino.0).u64(inode.time.secs as u64).u32(inode.time.nanos).done()
 }
 
+/// When each volume last wrote [`ended_shares`].
+pub(crate) fn last_ended(space: SpaceId) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(14).done()
+}
+
 /// The name of an inode with [`ended_shares`], by a hash of its place.
 pub(crate) fn unshared_entry(space: SpaceId, dir: u64, inode: Birth) -> Bytes {
     Key::of(GUARDS)

@@ -351,12 +351,15 @@ fn a_share_stays_removed_if_what_stood_in_for_it_has_moved() {
     admin.run("echo 1 >f; weft team init risk");
 
     let restore = "weft rm -r /$v/a/x; weft restore /$v/a/x";
+    let aside = "weft mv /$v/a/x /$v/old; weft restore /$v/a/x";
     let twice = format!("{restore}; weft snapshot create $v@t; {restore}");
     for (v, replace, change, unshared) in [
         ("restored", restore, "a/x b/x", "b/x"),
         ("twice", &twice, "a/x b/x", "b"),
         ("parent", restore, "a c", "c/x"),
         ("part", restore, "a/x/f b/g", "b/g"),
+        ("aside", aside, "a/x b/x", "b/x"),
+        ("aside-part", aside, "a/x/f b/g", "b/g"),
         ("replaced", "weft rm /$v/a/x/f; weft put f /$v/a/x/f", "a/x b/x", "b/x/f"),
     ] {
         let (from, to) = change.split_once(' ').unwrap();

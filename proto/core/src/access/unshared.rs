@@ -1,7 +1,7 @@
 //! Takes the [ended shares](super::ended_shares) from the volume that a rollback or a promotion puts in place.
 //!
 //! It visits the inodes that either volume has changed since their last common snapshot. It visits all after
-//! flattening, and if a directory has moved away from an ended share, since its files are then unchanged. The first
+//! flattening, and if a directory has moved and a share has ended, since its files are then unchanged. The first
 //! byte of a cursor names the pass.
 
 use std::collections::BTreeSet;
@@ -68,7 +68,7 @@ fn plan(
     let mut ops = Vec::new();
     for ino in inos {
         let Some(inode) = records::inode_if(&target, promoted, ino)? else { continue };
-        if base.is_some() && inode.kind == Kind::Directory && present.has_left_ended(promoted, ino)? {
+        if base.is_some() && inode.kind == Kind::Directory && present.has_moved_unaware(promoted, ino)? {
             next = Bytes::from_static(&[ALL_INODES]);
         }
 

@@ -132,7 +132,7 @@ pub enum Op {
     /// shared tree. `Done`.
     SwapAcl { ino: Ino, entry: Bytes, is_default: bool, old: Bytes, new: Bytes },
     /// Records that the caller's inode takes the place of `original` in a snapshot, so that a share which ends for one of
-    /// them ends for both. It has no effect if they are at different paths. `Done`.
+    /// them ends for both. It has no effect for a directory at another path, or a file that the caller cannot read. `Done`.
     NoteRestored { ino: Ino, epoch: crate::ids::Epoch, original: Ino },
 }
 

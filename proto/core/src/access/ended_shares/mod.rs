@@ -6,7 +6,7 @@
 //! - For an inode that still exists, it merely names the entries, and the present ACL has their limits.
 //! - An older state that has [seen](lineage) a removal is not limited by it, unless the inode was deleted in its place.
 //! - An inode that has moved follows the records of its former directories, with their present ACLs, and not of its new ones.
-//! - An inode that is gone also follows the records of those that [stand in](stand_ins) for it.
+//! - An inode that is gone or has moved also follows the records of those that [stand in](stand_ins) for it.
 
 mod lineage;
 mod passages;
@@ -98,26 +98,29 @@ impl<'a> Present<'a> {
         let mut ended = self.unrecorded(inode, anchor, depth);
         let stayed =
             ours.iter().filter(|(birth, _)| theirs.iter().any(|(former, _)| former == birth) || birth.ino == Ino::ROOT);
-        for (nth, (birth, each)) in theirs[..depth].iter().chain(stayed).enumerate() {
-            let mut limits = self.recorded(*birth, lineage)?;
-            if nth < depth {
-                // Only within one volume do the numbers tell that a namesake came earlier.
-                let mut namesakes = stand_ins::namesakes(self.view, volume, epoch, birth.ino, each)?;
-                namesakes.retain(|other| other.ino > birth.ino || volume != self.volume);
-                let copies =
-                    stand_ins::copies(self.view, self.space, *birth)?.into_iter().map(|copy| (copy, Some(&history)));
-
-                for (other, lineage) in namesakes.into_iter().map(|other| (other, lineage)).chain(copies) {
-                    // Another inode's record only takes rights away.
-                    limits.extend(self.recorded(other, lineage)?.into_iter().filter(|(who, _)| mentions(inode, *who)));
-                }
-            }
-
-            for (who, limit) in limits {
+        for (nth, (birth, _)) in theirs[..depth].iter().chain(stayed).enumerate() {
+            for (who, limit) in self.recorded(*birth, lineage)? {
                 match nth {
                     1.. if !is_named(who) => {}
                     _ if nth < depth => narrow(&mut recorded, who, limit),
                     _ => _ = ended.insert(who),
+                }
+            }
+        }
+
+        let replaced = if history.has_moved { &theirs[..] } else { &theirs[..depth] };
+        for (nth, (birth, each)) in replaced.iter().enumerate() {
+            // Only within one volume do the numbers tell that a namesake came earlier.
+            let mut namesakes = stand_ins::namesakes(self.view, volume, epoch, birth.ino, each)?;
+            namesakes.retain(|other| other != birth && (other.ino > birth.ino || volume != self.volume));
+            let copies =
+                stand_ins::copies(self.view, self.space, *birth)?.into_iter().map(|copy| (copy, Some(&history)));
+
+            for (other, lineage) in namesakes.into_iter().map(|other| (other, lineage)).chain(copies) {
+                // Another inode's record only takes rights away.
+                let limits = self.recorded(other, lineage)?.into_iter();
+                for (who, limit) in limits.filter(|(who, _)| mentions(inode, *who) && (nth == 0 || is_named(*who))) {
+                    narrow(&mut recorded, who, limit);
                 }
             }
         }
@@ -147,12 +150,18 @@ impl<'a> Present<'a> {
         Ok((access, default))
     }
 
-    /// Whether an inode of another volume has here moved away from a directory at which a share has ended.
-    pub(super) fn has_left_ended(&self, volume: VolumeId, ino: Ino) -> Result<bool, Fail> {
+    /// Whether an inode of another volume has another place here, and a share has ended that it has not seen.
+    pub(super) fn has_moved_unaware(&self, volume: VolumeId, ino: Ino) -> Result<bool, Fail> {
         let theirs = chain(&seen(self.view, volume, None)?, volume, ino)?;
         let (depth, ours) = self.nearest(&theirs)?;
         let lineage = self.lineage(volume, None, &theirs[depth..], &ours)?;
-        Ok(depth == 0 && !self.left_behind(&theirs, &ours, Some(&lineage))?.is_empty())
+        if depth != 0 || !lineage.has_moved {
+            return Ok(false);
+        }
+
+        let is_unseen = |&(volume, epoch): &(VolumeId, Epoch)| self.follows(volume) && !lineage.has_seen(volume, epoch);
+        Ok(store::last_losses(self.view, self.space)?.iter().any(is_unseen)
+            || !self.left_behind(&theirs, &ours, Some(&lineage))?.is_empty())
     }
 
     fn lineage(

@@ -1,4 +1,4 @@
-//! Finds the inodes that stand in for a deleted one: its restored copies, wherever they have moved, and its *namesakes*,
+//! Finds the inodes that stand in for one that was deleted or moved: its restored copies, wherever they have moved, and its *namesakes*,
 //! which had its path, or its name in its directory, when a share of theirs ended.
 
 use std::collections::BTreeSet;
@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::access::guard::{Target, path_of, seen};
-use crate::access::owns;
+use crate::access::{READ, may, owns};
 use crate::governance::hints::Birth;
 use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
 use crate::name::Name;
@@ -30,7 +30,14 @@ pub(crate) fn note_restored(tx: &mut Tx<'_>, ino: Ino, epoch: Epoch, original: I
     }
 
     let former = records::inode(&seen(tx.group, tx.volume, Some(epoch))?, tx.volume, original)?;
-    if place(tx.group, tx.volume, None, ino, &copy)? == place(tx.group, tx.volume, Some(epoch), original, &former)? {
+    let may_stand_in = match former.kind {
+        Kind::Directory => {
+            place(tx.group, tx.volume, None, ino, &copy)? == place(tx.group, tx.volume, Some(epoch), original, &former)?
+        }
+        // It may have had several places.
+        _ => may(tx.cred, &former, READ).is_ok(),
+    };
+    if may_stand_in && copy.kind == former.kind {
         let first = first_of(&tx.out, tx.head.space, Birth { ino: original, time: former.btime })?;
         tx.out.put(keys::restored_original(tx.head.space, Birth { ino, time: copy.btime }), codec::encode(&first));
     }

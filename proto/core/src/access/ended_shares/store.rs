@@ -69,6 +69,11 @@ pub(crate) fn record(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, n
 
     stand_ins::index_copy(tx, birth)?;
 
+    let mut last = BTreeMap::from_iter(last_losses(&tx.out, space)?);
+    if !lost.is_empty() && last.insert(tx.volume, tx.head.epoch) != Some(tx.head.epoch) {
+        tx.out.put(keys::last_ended(space), codec::encode(&Vec::from_iter(last)));
+    }
+
     // A lookup by path also finds the directories above.
     let mut is_top = false;
     for (who, rights) in lost {
@@ -92,6 +97,11 @@ pub(super) fn read(view: &dyn View, space: SpaceId, inode: Birth) -> Result<Reco
 pub(super) fn epochs(view: &dyn View, space: SpaceId, inode: Birth) -> Result<Epochs, ViewError> {
     let stored: Option<Vec<_>> = records::get(view, &keys::ended_epochs(space, inode))?;
     Ok(stored.into_iter().flatten().collect())
+}
+
+/// For each volume, the last epoch in which a share has ended in it.
+pub(super) fn last_losses(view: &dyn View, space: SpaceId) -> Result<Vec<(VolumeId, Epoch)>, ViewError> {
+    Ok(records::get(view, &keys::last_ended(space))?.unwrap_or_default())
 }
 
 /// The passages of a directory that were ever closed, each with the volume in which that happened.
