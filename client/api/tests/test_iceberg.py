@@ -365,21 +365,65 @@ def test_a_renamed_table_has_no_data_outside_its_namespace(lake, tmp_path):
     os.chmod(sales, 0o700)
     catalog.load_table("sales.closed").transaction().append(rows(3))
     left = {file.split("/", 2)[2] for file in lake.files(f"{name}/staging").splitlines() if ".iceberg" not in file}
-    assert left == {"filled", "closed"} and "has moved" in lake.weft("cat", f"/{name}/staging/filled")
+    assert left == {f".weft-moved-{table}" for table in ("full", "filled", "closed")}
     wait_until(lambda: not any(may_read(lake, key, name, f"sales/{table}") for table in ("full", "filled", "closed")))
 
 
-def test_a_job_from_before_a_move_writes_nothing_outside_the_namespace(lake):
+@pytest.mark.parametrize("first", [(), (1,)])
+def test_a_job_from_before_a_move_writes_nothing_outside_the_namespace(lake, first):
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    stale = create(catalog, *first, name="staging.pay")
+    catalog.rename_table("staging.pay", "sales.pay").append(rows(2))
+    assert numbers(create(catalog, 3, name="staging.pay")) == [3]
+
+    with pytest.raises(OSError, match="has moved away"):
+        stale.append(rows(4))
+    assert "staging/pay/" not in lake.files(name) and numbers(catalog.load_table("sales.pay")) == [*first, 2]
+
+
+def test_a_table_that_keeps_its_namespace_keeps_its_own_shares(lake, tmp_path):
+    _, key = user(lake, tmp_path, 2023)
     name, catalog = lake.warehouse()
     catalog.create_namespace("staging")
     create(catalog, name="staging.pay")
-    stale = catalog.rename_table("staging.pay", "sales.pay")
-    catalog.load_table("sales.pay").append(rows(1))
+    table = catalog.rename_table("staging.pay", "sales.pay")
+    lake.weft("share", f"/{name}/staging/pay/.", "--with", "others", "--remove")
 
-    with pytest.raises(OSError):
-        stale.append(rows(2))
-    assert "staging/pay/" not in lake.files(name)
-    assert numbers(create(catalog, 3, name="staging.pay")) == [3] and numbers(stale.refresh()) == [1]
+    table.append(rows(1))
+    assert table.location().endswith("sales/pay") and not may_read(lake, key, name, "sales/pay")
+
+
+def test_a_restore_leads_no_name_out_of_a_closed_namespace(lake):
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    create(catalog, 1, name="staging.pay")
+    register_as(catalog, "staging.pay", "sales.pay")
+    lake.weft("snapshot", "create", f"{name}@then")
+    catalog.rename_table("sales.pay", "sales.other")
+    catalog.rename_table("sales.other", "sales.pay").append(rows(2))
+    lake.weft("share", f"/{name}/sales", "--with", "others", "--remove")
+
+    assert "outside its namespace" in failure("restore", f"/{name}/sales", "--overwrite")
+    assert numbers(catalog.load_table("sales.pay")) == [1, 2]
+
+    catalog.purge_table("sales.pay")
+    lake.weft("restore", f"/{name}")
+    assert numbers(catalog.load_table("sales.pay")) == [1] and "staging/pay/" not in lake.files(name)
+
+
+def test_a_rollback_takes_no_table_out_of_its_policy(lake):
+    name, catalog = lake.warehouse()
+    is_governed = closed_to_colleagues(lake, name)
+    catalog.create_namespace("staging")
+    for table in ("pay", "open"):
+        create(catalog, 1, name=f"staging.{table}")
+    lake.weft("snapshot", "create", f"{name}@then")
+    catalog.rename_table("staging.pay", "sales.pay")
+    lake.weft("policy", "attach", name, f"/{name}/sales")
+
+    lake.weft("snapshot", "rollback", f"{name}@then")
+    assert is_governed(f"/{name}/staging/pay") and not is_governed(f"/{name}/staging/open")
 
 
 def test_a_table_leaves_the_namespace_below_its_own(lake, tmp_path):

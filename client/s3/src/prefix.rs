@@ -97,6 +97,7 @@ impl Bucket {
         }
 
         let parents: Vec<&str> = key.parents().take(missing).collect();
+        self.check_not_vacated(parents[missing - 1]).await?;
         for parent in parents.into_iter().rev() {
             match self.fs.create_dir(parent).await.map_err(|error| error.cause) {
                 // A dangling symlink has the name.
@@ -120,6 +121,7 @@ impl Bucket {
         for _ in 0..MAX_ATTEMPTS {
             let Some(dir) = self.fs.locate(&key.path).await.found()? else {
                 self.make_parent(key).await?;
+                self.check_not_vacated(&key.path).await?;
                 match self.fs.create_dir(&key.path).await {
                     Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
                     created => drop(created.found()?),

@@ -3,7 +3,7 @@
 
 use s3s::{S3ErrorCode, S3Result, s3_error};
 use weft_client::Resources;
-use weft_dataops::iceberg::{ViewFile, is_in_use, snapshot_of};
+use weft_dataops::iceberg::{ViewFile, is_in_use, snapshot_of, vacancy_mark};
 use weft_dataops::{Error, RevisionCache};
 
 use crate::bucket::Bucket;
@@ -48,6 +48,12 @@ impl Bucket {
             other => return found(other).map(drop),
         };
         Err(s3_error!(AccessDenied, "{why}: load the table again, or drop it, or use `weft rm`"))
+    }
+
+    /// Precedes the creation of a directory.
+    pub(crate) async fn check_not_vacated(&self, dir: &str) -> S3Result<()> {
+        let Some(mark) = found(Box::pin(vacancy_mark(&self.fs, dir)).await)?.flatten() else { return Ok(()) };
+        Err(s3_error!(AccessDenied, "an Iceberg table has moved away from {dir}: load it again, or delete {mark}"))
     }
 
     async fn open_below(&self, url: &str, key: &str, views: &RevisionCache) -> S3Result<Object> {

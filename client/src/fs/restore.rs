@@ -5,6 +5,7 @@
 
 mod marks;
 mod shares;
+mod tables;
 mod topics;
 
 use std::collections::BTreeMap;
@@ -34,6 +35,9 @@ use crate::{ResolvedParent, Volume};
 
 /// Files that are restored at the same time.
 const CONCURRENCY: usize = 16;
+
+const IN_TOPIC: &str = "a topic is not overwritten: delete the topic, and restore it";
+const OUTLYING_TABLE: &str = "the table of this name was outside its namespace then, and stays as it is: copy its rows from the snapshot, or roll back";
 
 /// What to restore, and where.
 #[derive(Clone, Debug, Default)]
@@ -77,7 +81,7 @@ impl Fs {
     ///
     /// # Errors
     /// No snapshot has the path; another file is at it (EEXIST); the copy would lose a policy that the caller cannot
-    /// attach. Files were erased (EACCES), or would overwrite a topic (EINVAL); all others have then been restored.
+    /// attach. Files were erased (EACCES), or would overwrite a topic or a table's name (EINVAL); all others have then been restored.
     pub async fn restore(&self, path: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
         let path = path.as_ref();
         let (live, names, shown) = self.split_at_volume(path).await?;
@@ -90,16 +94,17 @@ impl Fs {
         let (snapshot, chain) = self.find_in_snapshots(&live.0, &names, from).await.map_err(at(path))?;
 
         let own_path = names.iter().fold(live.1.clone(), |path, name| path.join(path_of(name.as_bytes())));
-        let target = options.to.clone().unwrap_or(own_path);
+        let target = options.to.clone().unwrap_or_else(|| own_path.clone());
         let restored = Restored { snapshot: snapshot.name.to_string(), ..Restored::default() };
         let job = Job {
             fs: self,
             then: live.0.at(&snapshot),
             now: live.0,
             options,
+            is_in_place: target == own_path,
             links: Mutex::default(),
             erased: Mutex::default(),
-            topics: Mutex::default(),
+            refused: Mutex::default(),
             restored: Mutex::new(restored),
         };
 
@@ -139,9 +144,8 @@ impl Fs {
             return Err(Error::new(first.as_path(), Refusal::new(Reason::Erased, why)));
         }
 
-        if let Some(first) = job.topics.into_inner().into_iter().min() {
-            let why = "a topic is not overwritten: delete the topic, and restore it. All other files were restored";
-            return Err(Error::new(first, Refusal::Invalid { why: why.into() }));
+        if let Some((first, why)) = job.refused.into_inner().into_iter().min() {
+            return Err(Error::new(first, Refusal::Invalid { why: format!("{why}. All other files were restored") }));
         }
 
         let mut restored = job.restored.into_inner();
@@ -246,12 +250,13 @@ struct Job<'a> {
     then: Volume,
     now: Volume,
     options: &'a RestoreOptions,
+    is_in_place: bool,
     /// The copies of files with several names.
     links: Mutex<BTreeMap<Ino, Ino>>,
     /// The files that were left out.
     erased: Mutex<Vec<PathBuf>>,
-    /// Those of topics, which were not overwritten.
-    topics: Mutex<Vec<PathBuf>>,
+    /// Those that were not overwritten, each with the reason.
+    refused: Mutex<Vec<(PathBuf, &'static str)>>,
     restored: Mutex<Restored>,
 }
 
@@ -401,9 +406,14 @@ impl Job<'_> {
 
         if Box::pin(topics::is_in_topic(self.fs, &path, is_dir)).await? {
             match self.options.overwrite {
-                true => self.topics.lock().push(path),
+                true => self.refused.lock().push((path, IN_TOPIC)),
                 false => self.restored.lock().kept.extend(path.parent().map(PathBuf::from)),
             }
+            return Ok(None);
+        }
+
+        if existing.is_some() && Box::pin(self.leads_out_of_namespace(&source, &path)).await? {
+            self.refused.lock().push((path, OUTLYING_TABLE));
             return Ok(None);
         }
 

@@ -22,7 +22,7 @@ impl Warehouse {
             Err(Error::NoTable(_)) if commit.creates() => return Box::pin(self.commit_creation(name, &commit)).await,
             found => found?,
         };
-        if !self.is_stray(&found, &namespace) {
+        if !self.is_stray(&found, &namespace).await? {
             return self.commit_in_turn(name, found, &commit).await;
         }
 

@@ -13,7 +13,7 @@ use super::pointer::{METADATA_DIR, POINTER, Pointer};
 use super::references::References;
 use super::rename::Locked;
 use super::table::{Listing, Loaded, Next, is_in_place, now_ms, uuid};
-use super::{TableName, Warehouse, releases};
+use super::{TableName, Warehouse, releases, vacancy_mark};
 use crate::dir::Dir;
 use crate::error::At;
 use crate::path::{components, is_within, join, split};
@@ -173,11 +173,20 @@ impl Warehouse {
         let path = join(&namespace.dir.path, &escaped);
         let is_free = match namespace.dir.subdirectory(&escaped).await? {
             Some(dir) => Box::pin(clear(&dir)).await.unwrap_or(false),
-            None => crate::error::optional(self.root.fs.symlink_metadata(&path).await).is_ok_and(|it| it.is_none()),
+            None => {
+                crate::error::optional(self.root.fs.symlink_metadata(&path).await).is_ok_and(|it| it.is_none())
+                    && !Box::pin(self.is_left_vacant(&path)).await?
+            }
         };
 
         let path = if is_free { path } else { with_suffix(&path) };
         self.check_path(&path).map(|()| path)
+    }
+
+    /// The jobs of a table that has moved away may still write there. With a policy, the name's next table needs the place.
+    async fn is_left_vacant(&self, path: &str) -> Result<bool> {
+        Ok(vacancy_mark(&self.root.fs, path).await?.is_some()
+            && self.attached().await?.iter().all(|(at, _)| at != path))
     }
 
     fn path_in(&self, namespace: &Namespace, location: &str) -> Result<String> {

@@ -32,6 +32,7 @@ pub(crate) mod rewriter;
 mod stray;
 mod summary;
 mod table;
+mod vacated;
 mod view;
 mod warehouse;
 
@@ -45,5 +46,6 @@ pub use self::names::TableName;
 pub use self::namespaces::PropertyChanges;
 pub use self::summary::{SnapshotSummary, Summary};
 pub use self::table::Loaded;
+pub use self::vacated::vacancy_mark;
 pub use self::view::{ViewFile, snapshot_of};
 pub use self::warehouse::Warehouse;

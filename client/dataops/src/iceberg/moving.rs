@@ -1,29 +1,30 @@
 //! Moves a table's directory into its namespace, where it gets the shares and policies of a table that was created there.
 
-use weft_client::{Attr, Expect, RenameMode};
+use weft_client::Attr;
 use weft_core::access::{EXECUTE, WRITE};
 
-use super::Warehouse;
 use super::create::with_suffix;
 use super::error::{Error, Result};
 use super::format::{Naming, Relocation};
+use super::names::relative;
 use super::namespaces::{Found, Namespace};
 use super::pointer::{Move, Pointer};
 use super::rename::Locked;
 use super::rewriter::{Rewriter, Sink};
+use super::{Warehouse, vacated};
 use crate::dir::Dir;
 use crate::error::At;
 use crate::governance::inspect_all;
 use crate::path::{join, split};
 use crate::sharing::{self, Pass};
 
-const NOTICE: &str = "An Iceberg table has moved from here. Remove this file once all jobs that used it have ended.\n";
-
 /// A table's new path, and its parents before and after the move.
 pub(super) struct Plan {
     to: String,
     source: Attr,
     target: Attr,
+    /// Whether it gets the permissions of the namespace.
+    adopts: bool,
 }
 
 impl Warehouse {
@@ -40,17 +41,20 @@ impl Warehouse {
     /// point: the entry and the pointer are valid before and after it. Returns the new path.
     pub(super) async fn move_table(&self, table: &Found, old: Locked<'_>, new: Locked<'_>) -> Result<String> {
         let from = &table.dir.path;
-        let Plan { to, source, target } = self.check_move(table, new.namespace, new.name).await?;
+        let Plan { to, source, target, adopts } = self.check_move(table, new.namespace, new.name).await?;
         self.prepare_files(&table.dir, &table.pointer, &to).await?;
 
-        let is_outlying = !self.is_inside(from, old.namespace).await?;
-        let mode = if is_outlying { RenameMode::Whiteout } else { RenameMode::Replace };
+        let (parent, name) = split(from);
+        let parent = self.directory(parent).await?.ok_or_else(|| Error::Conflict("it was removed".into()))?;
+        Box::pin(vacated::mark(&parent, name)).await?;
 
         let moving = Move { to: to.clone(), name: new.namespace.name_for(&to, new.name) };
         let moved = async {
             self.change_pointer(old, |pointer| Pointer { moving: Some(moving.clone()), ..pointer }).await?;
-            Box::pin(self.adopt(table, &source, &target, Pass::Change)).await?;
-            match self.root.fs.rename_with(from, &to, mode).await.map_err(crate::Error::from) {
+            if adopts {
+                Box::pin(self.adopt(table, &source, &target, Pass::Change)).await?;
+            }
+            match self.root.fs.rename(from, &to).await.map_err(crate::Error::from) {
                 Err(error) if error.is_transient() => Err(Error::Unknown(error.to_string())),
                 renamed => Ok(renamed?),
             }
@@ -58,25 +62,11 @@ impl Warehouse {
         let keeps_name = (&old.namespace.dir.path, old.name) == (&new.namespace.dir.path, new.name);
         self.enter(new, &to, keeps_name.then_some(from), moved).await?;
 
-        if is_outlying && let Err(error) = Box::pin(self.leave_notice(from)).await {
-            tracing::debug!(%error, from, "a whiteout stays in the place of a table");
-        }
-
         // The next load does this too.
         if let Err(error) = self.change_pointer(new, |pointer| pointer).await {
             tracing::debug!(%error, "the pointer of a table still announces its move");
         }
         Ok(to)
-    }
-
-    /// A job that has loaded an outlying table would make its directory again, out of reach of the namespace's shares and
-    /// policies. So the move leaves a whiteout there, and this replaces that with a file.
-    async fn leave_notice(&self, path: &str) -> Result<()> {
-        let (parent, name) = split(path);
-        if let Some(dir) = self.directory(parent).await? {
-            dir.put(name, NOTICE.into(), None, Expect::Any).await?;
-        }
-        Ok(())
     }
 
     /// Fails if the caller cannot move a table into a namespace.
@@ -89,8 +79,15 @@ impl Warehouse {
         let to = self.default_path(namespace, name).await?;
         let to = if from.ends_with(&to) { with_suffix(&to) } else { to };
         self.check_policies(&table.dir, Some(&to), namespace, name).await?;
-        Box::pin(self.adopt(table, &source, &target, Pass::Check)).await?;
-        Ok(Plan { to, source, target })
+
+        // Only a rename to another namespace ends the table's own shares.
+        let is_member =
+            table.pointer.name.as_ref().is_some_and(|own| own.namespace == relative(from, &namespace.dir.path));
+        let adopts = !is_member || [&source, &target].iter().any(|dir| sharing::has_inherited(&table.dir.attr, dir));
+        if adopts {
+            Box::pin(self.adopt(table, &source, &target, Pass::Check)).await?;
+        }
+        Ok(Plan { to, source, target, adopts })
     }
 
     /// The move itself would refuse these too, but only after the table's permissions have changed.

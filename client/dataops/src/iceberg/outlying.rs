@@ -98,7 +98,7 @@ impl Warehouse {
             return Ok(found.dir.path);
         }
         // The next load would move a stray table.
-        if movable == Movable::Empty && !self.is_stray(&found, &namespace) && !self.is_empty(&found).await? {
+        if movable == Movable::Empty && !self.is_stray(&found, &namespace).await? && !self.is_empty(&found).await? {
             return Err(super::error::invalid("jobs may be using them"));
         }
         self.move_table(&found, table, table).await

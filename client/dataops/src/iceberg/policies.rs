@@ -98,7 +98,7 @@ impl Warehouse {
     }
 
     /// The policies that are attached in the warehouse, by their paths there.
-    async fn attached(&self) -> Result<Vec<(String, Vec<String>)>> {
+    pub(super) async fn attached(&self) -> Result<Vec<(String, Vec<String>)>> {
         let all = self.root.volume.attachments(self.root.fs.cred()).await.at(&self.path)?.unwrap_or_default();
         if all.is_empty() {
             return Ok(all);

@@ -1,6 +1,9 @@
 //! *Stray* tables: those that a rename has left in the directory of another namespace. Iceberg's clients expect that of a
 //! rename. But the namespace's mode does not protect them, so in a cluster with users they stay only while they are empty.
 
+use weft_client::Attr;
+use weft_core::access::{Acl, EXECUTE, READ, Who};
+
 use super::error::{Error, Result};
 use super::format::Commit;
 use super::names::escape;
@@ -10,10 +13,23 @@ use super::{TableName, Warehouse};
 use crate::path::{is_within, join, split};
 
 impl Warehouse {
-    /// A registered table is where its user has put it.
-    pub(super) fn is_stray(&self, table: &Found, namespace: &Namespace) -> bool {
-        let is_outside = !is_within(&table.dir.path, &namespace.dir.path);
-        is_outside && table.pointer.owns_directory && self.cluster.client().is_authenticated()
+    /// A registered table is where its user has put it, unless it is open there to someone whom its namespace keeps out.
+    pub(super) async fn is_stray(&self, table: &Found, namespace: &Namespace) -> Result<bool> {
+        if is_within(&table.dir.path, &namespace.dir.path) || !self.cluster.client().is_authenticated() {
+            return Ok(false);
+        }
+        if table.pointer.owns_directory {
+            return Ok(true);
+        }
+
+        let mut above = namespace.dir.path.as_str();
+        while !is_within(&table.dir.path, above) {
+            if keeps_out_a_reader(&Box::pin(self.root.fs.metadata(above)).await?, &table.dir.attr) {
+                return Ok(true);
+            }
+            above = split(above).0;
+        }
+        Ok(false)
     }
 
     /// Whether a table can have a name in a namespace without moving there. Its writers can then move it later.
@@ -79,4 +95,11 @@ impl Warehouse {
             checked => checked.map(drop),
         }
     }
+}
+
+fn keeps_out_a_reader(dir: &Attr, table: &Attr) -> bool {
+    let [dir, table] = [dir, table].map(|attr| attr.acl.clone().unwrap_or_else(|| Acl::from_mode(attr.mode)));
+    let all = table.users().map(Who::User).chain(table.groups().map(Who::Group)).chain([Who::Others]);
+    let mut readers = all.filter(|who| table.effective(*who).unwrap_or(0) & READ != 0);
+    readers.any(|who| dir.effective(who).or(dir.effective(Who::Others)).unwrap_or(0) & EXECUTE == 0)
 }

@@ -72,7 +72,7 @@ impl Warehouse {
 
         loop {
             let (namespace, found) = self.find(name).await?;
-            if self.is_stray(&found, &namespace) && Box::pin(self.settle(&found, &namespace, name)).await? {
+            if self.is_stray(&found, &namespace).await? && Box::pin(self.settle(&found, &namespace, name)).await? {
                 continue;
             }
 

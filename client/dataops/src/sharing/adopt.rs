@@ -20,7 +20,7 @@ const DEFAULT_ACL: &str = "system.posix_acl_default";
 pub(crate) async fn adopt(fs: &Fs, path: &str, from: Option<&Attr>, to: &Attr, pass: Pass) -> Result<()> {
     let top = Box::pin(Node::open(fs, path)).await?;
     let attr = &top.inode.found;
-    if from.is_some_and(|from| Acls::of(from) == Acls::of(to)) && Acls::of(attr) == Acls::inherited(attr, to) {
+    if from.is_some_and(|from| Acls::of(from) == Acls::of(to)) && has_inherited(attr, to) {
         return Ok(());
     }
 
@@ -29,6 +29,11 @@ pub(crate) async fn adopt(fs: &Fs, path: &str, from: Option<&Attr>, to: &Attr, p
     let is_root = fs.client().effective_cred(fs.cred())?.uid == 0;
     let mut adoption = Adoption { fs, to, caller, is_root, may_own: BTreeMap::from([(0, true), (caller, true)]) };
     Box::pin(adoption.walk(top, pass)).await
+}
+
+/// Whether an entry has the permissions that a directory gives to new ones.
+pub(crate) fn has_inherited(entry: &Attr, dir: &Attr) -> bool {
+    Acls::of(entry) == Acls::inherited(entry, dir)
 }
 
 struct Adoption<'a> {

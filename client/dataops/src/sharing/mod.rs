@@ -14,7 +14,7 @@ mod show;
 mod tree;
 
 pub use administrator::as_administrator;
-pub(crate) use adopt::{Pass, adopt};
+pub(crate) use adopt::{Pass, adopt, has_inherited};
 pub use grant::share;
 pub use grantee::Grantee;
 pub use hand_over::{HandOver, hand_over};

@@ -33,7 +33,7 @@ impl Job<'_> {
 
     /// From now on, a share that ends for the copy ends for its original too. A copy at another path stands alone.
     pub(super) async fn note_restored(&self, source: &Attr, copy: Ino) -> Result<()> {
-        if self.options.to.is_some() || !self.may_be_shared(source) {
+        if !self.is_in_place || !self.may_be_shared(source) {
             return Ok(());
         }
 
