@@ -11,6 +11,8 @@ use crate::client::Client;
 use crate::error::Result;
 use crate::governance::{is_too_new, unexpected};
 
+const DIRS_PER_REQUEST: usize = 512;
+
 impl Client {
     /// The tables at and below a path. A governor finds those that it may not read too. A cluster below feature level 12
     /// has none.
@@ -34,6 +36,24 @@ impl Client {
                     return Box::pin(self.tables_ever(cred, volume, path)).await;
                 }
                 Err(error) => return Err(error),
+            }
+        }
+        Ok(all)
+    }
+
+    /// The paths that directories have in another volume or snapshot of their space. Governors only.
+    pub async fn places_in(
+        &self,
+        (volume, epoch): (&site::Volume, Option<Epoch>),
+        dirs: &[String],
+        (other, other_epoch): (&site::Volume, Option<Epoch>),
+    ) -> Result<Vec<Option<String>>> {
+        let mut all = Vec::new();
+        for dirs in dirs.chunks(DIRS_PER_REQUEST) {
+            let ask = VolumeAsk::PlacesIn { epoch, dirs: dirs.to_vec(), other: other.id, other_epoch };
+            match self.make_volume(volume).ask(&Cred::root(), ask).await? {
+                GovernAnswer::Places(some) => all.extend(some),
+                _ => return Err(unexpected()),
             }
         }
         Ok(all)

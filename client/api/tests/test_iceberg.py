@@ -365,7 +365,7 @@ def test_a_renamed_table_has_no_data_outside_its_namespace(lake, tmp_path):
     os.chmod(sales, 0o700)
     catalog.load_table("sales.closed").transaction().append(rows(3))
     left = {file.split("/", 2)[2] for file in lake.files(f"{name}/staging").splitlines() if ".iceberg" not in file}
-    assert left == {f".weft-moved-{table}" for table in ("full", "filled", "closed")}
+    assert len(left) == 3 and all(file.startswith(".weft-moved-") for file in left)
     wait_until(lambda: not any(may_read(lake, key, name, f"sales/{table}") for table in ("full", "filled", "closed")))
 
 
@@ -412,18 +412,55 @@ def test_a_restore_leads_no_name_out_of_a_closed_namespace(lake):
     assert numbers(catalog.load_table("sales.pay")) == [1] and "staging/pay/" not in lake.files(name)
 
 
-def test_a_rollback_takes_no_table_out_of_its_policy(lake):
+def test_a_restore_gives_a_moved_table_its_name_back(lake):
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    create(catalog, name="staging.pay")
+    catalog.rename_table("staging.pay", "sales.pay").append(rows(1))
+    lake.weft("snapshot", "create", f"{name}@then")
+    catalog.rename_table("sales.pay", "sales.old")
+    create(catalog, 2, name="sales.pay")
+
+    lake.weft("restore", f"/{name}/sales", "--overwrite")
+    assert numbers(catalog.load_table("sales.pay")) == [1]
+
+
+def test_a_copy_of_the_mark_of_a_move_blocks_nothing(lake):
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    create(catalog, 1, name="staging.pay")
+    catalog.rename_table("staging.pay", "sales.pay")
+    (mark,) = (file for file in lake.files(f"{name}/staging").splitlines() if ".weft-moved" in file)
+
+    io = catalog.load_table("sales.pay").io
+    for key in (mark.replace("staging", "copy"), f"{name}/copy/pay/file"):
+        io.new_output(f"s3://{key}").create(overwrite=True).close()
+    assert "copy/pay/file" in lake.files(name)
+
+
+def test_a_promotion_takes_no_table_out_of_its_policy(lake, tmp_path):
     name, catalog = lake.warehouse()
     is_governed = closed_to_colleagues(lake, name)
     catalog.create_namespace("staging")
-    for table in ("pay", "open"):
+    governed = ("renamed", "dropped", "restored")
+    for table in (*governed, "open"):
         create(catalog, 1, name=f"staging.{table}")
     lake.weft("snapshot", "create", f"{name}@then")
-    catalog.rename_table("staging.pay", "sales.pay")
+    lake.weft("volume", "clone", f"{name}@then", f"{name}-clone")
+
+    catalog.purge_table("staging.restored")
+    lake.weft("restore", f"/{name}/staging")
+    for table in governed:
+        catalog.rename_table(f"staging.{table}", f"sales.{table}")
+    catalog.drop_table("sales.dropped")
+    lake.weft("share", f"/{name}/sales", "--with", "others", "--remove")
     lake.weft("policy", "attach", name, f"/{name}/sales")
 
-    lake.weft("snapshot", "rollback", f"{name}@then")
-    assert is_governed(f"/{name}/staging/pay") and not is_governed(f"/{name}/staging/open")
+    # This administrator may not enter the namespace.
+    lake.weft("user", "add", name, "--role", "admin", "--out", tmp_path / "credential")
+    lake.weft("--credential", tmp_path / "credential", "volume", "promote", f"{name}-clone")
+    assert all(is_governed(f"/{name}/staging/{table}") for table in governed)
+    assert not is_governed(f"/{name}/staging/open")
 
 
 def test_a_table_leaves_the_namespace_below_its_own(lake, tmp_path):

@@ -148,6 +148,18 @@ impl Request<'_> {
                 let find = |judge: &mut Judge<'_>| judge.tables(&search);
                 group.read(|view| self.judging(view, cred, find)).await?.map(GovernAnswer::Tables)
             }
+            VolumeAsk::PlacesIn { epoch, dirs, other, other_epoch } => {
+                Refusal::check_size("the list of directories", dirs.len() as u64, MAX_INSPECTED as u64)?;
+                self.await_map().await;
+                let tenants = [self.tenant(), self.for_volume(other).tenant()];
+                if !tenants.into_iter().all(|tenant| weft_core::governance::governs(self.user, tenant)) {
+                    return Err(Refusal::Denied);
+                }
+
+                let find =
+                    |view: &dyn View| guard::tables::places_in(view, (self.volume, epoch), &dirs, (other, other_epoch));
+                group.read(find).await?.map(GovernAnswer::Places)
+            }
             VolumeAsk::Depend { dir, dependent } => {
                 Box::pin(self.add_dependent(group, cred, dir, dependent)).await.map(|()| GovernAnswer::Done)
             }

@@ -4,18 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_client::fs::Fs;
-use weft_client::{Epoch, Found, Ino, Volume};
+use weft_client::{Epoch, Volume};
 use weft_core::access::guard::tables::{TableLink, TableSearch};
-use weft_core::governance::hints::Birth;
 
-use crate::error::{At, Error, Result, visible};
+use crate::error::{At, Error, Result};
 use crate::governance::strict::{Orphans, after_attaching};
-use crate::path::{components, is_within, name, overlap};
+use crate::path::{is_within, overlap};
 
 /// Paths in a volume, with their policies.
 type Attachments = [(String, Vec<String>)];
 /// The directories of tables, by their names.
 type Tables = BTreeMap<String, String>;
+/// The present paths of directories, by their future ones.
+type Places = BTreeMap<String, Vec<String>>;
 
 /// For a volume, or a snapshot of it, that takes the place of `former`. Returns notes on what it has attached.
 pub(crate) async fn keep_governed(fs: &Fs, new: &Volume, epoch: Option<Epoch>, former: &Volume) -> Result<Vec<String>> {
@@ -28,14 +29,7 @@ pub(crate) async fn keep_governed(fs: &Fs, new: &Volume, epoch: Option<Epoch>, f
     let after = tables_near(fs, new, epoch, &attached).await?.into_iter().filter(|table| table.is_current);
     let after: Tables = after.map(|table| (table.name, table.directory)).collect();
 
-    let then = match epoch {
-        Some(epoch) => new.snapshots(fs.cred()).await?.iter().find(|each| each.epoch == epoch).map(|each| new.at(each)),
-        None => None,
-    };
-    let left = Box::pin(births(fs, former, &before, &after)).await?;
-    let entered = Box::pin(births(fs, then.as_ref().unwrap_or(new), &after, &before)).await?;
-    let moved =
-        entered.iter().filter_map(|(birth, name)| Some((name.clone(), before[left.get(birth)?].clone()))).collect();
+    let moved = Box::pin(present_places(fs, (new, epoch), &after, former, &before)).await?;
 
     let mut notes = Vec::new();
     let mut policies = BTreeSet::new();
@@ -49,7 +43,7 @@ pub(crate) async fn keep_governed(fs: &Fs, new: &Volume, epoch: Option<Epoch>, f
                 Error::Denied(format!("{why}: let a governor of that policy do this"))
             }
         })?;
-        notes.push(format!("the table {table} is now in {dir}, so policy {policy} was attached there too"));
+        notes.push(format!("policy {policy} was attached to {dir} too, since the table {table} is there now"));
         policies.insert(policy);
     }
 
@@ -71,39 +65,42 @@ async fn tables_near(fs: &Fs, volume: &Volume, epoch: Option<Epoch>, attached: &
     Ok(all)
 }
 
-/// The names of those `tables` that `others` lacks or has elsewhere, by the identities of their directories.
-async fn births(fs: &Fs, volume: &Volume, tables: &Tables, others: &Tables) -> Result<BTreeMap<Birth, String>> {
-    let mut births = BTreeMap::new();
-    for (table, dir) in tables.iter().filter(|(table, dir)| others.get(*table) != Some(dir)) {
-        let mut birth = Some(Birth { ino: Ino::ROOT, ..Birth::default() });
-        for part in components(dir) {
-            let Some(parent) = birth else { break };
-            birth = match visible(volume.lookup(fs.cred(), parent.ino, name(part)?).await.at(dir))? {
-                Some(Found::Inode(attr)) => Some(Birth { ino: attr.ino, time: attr.btime }),
-                _ => None,
-            };
-        }
-        births.extend(birth.map(|birth| (birth, table.clone())));
+/// Where `former` has the directories of `after`, or restored copies of them.
+async fn present_places(
+    fs: &Fs,
+    (new, epoch): (&Volume, Option<Epoch>),
+    after: &Tables,
+    former: &Volume,
+    before: &Tables,
+) -> Result<Places> {
+    let (new, former) = ((new.info(), epoch), (former.info(), None));
+    let [after, before] = [after, before].map(|tables| Vec::from_iter(tables.values().cloned()));
+    let forth = fs.client().places_in(new, &after, former).await?;
+    let back = fs.client().places_in(former, &before, new).await?;
+
+    let mut places = Places::new();
+    let forth = after.into_iter().zip(forth).filter_map(|(dir, place)| Some((dir, place?)));
+    for (dir, place) in forth.chain(back.into_iter().zip(before).filter_map(|(dir, place)| Some((dir?, place)))) {
+        places.entry(dir).or_default().push(place);
     }
-    Ok(births)
+    Ok(places)
 }
 
-/// The names whose new directory lacks a policy of the name's own path, of its former directory, or of the place from which
-/// it has `moved`. Pure.
-fn lacking(attached: &Attachments, before: &Tables, moved: &Tables, after: &Tables) -> BTreeSet<(String, String)> {
+/// The names whose new directory lacks a policy of the name's own path, of its former directory, or of the new one's
+/// present places. Pure.
+fn lacking(attached: &Attachments, before: &Tables, moved: &Places, after: &Tables) -> BTreeSet<(String, String)> {
     let policies_at = |is_there: &dyn Fn(&str) -> bool| -> BTreeSet<&String> {
         attached.iter().filter(|(path, _)| is_there(path)).flat_map(|(_, policies)| policies).collect()
     };
 
     let mut lacking = BTreeSet::new();
-    for (table, dir) in after.iter().filter(|(table, dir)| before.get(*table) != Some(dir)) {
-        let places: Vec<&String> = before
-            .get(table)
-            .into_iter()
-            .chain(moved.get(table))
-            .chain([table])
-            .filter(|place| *place != dir)
-            .collect();
+    for (table, dir) in after {
+        let mut places: Vec<&String> = moved.get(dir).into_iter().flatten().collect();
+        if before.get(table) != Some(dir) {
+            places.extend(before.get(table).into_iter().chain([table]));
+        }
+        places.retain(|place| *place != dir);
+
         let needed = policies_at(&|path| places.iter().any(|place| overlap(path, place)));
         let present = policies_at(&|path| is_within(dir, path));
         lacking.extend(needed.difference(&present).map(|policy| (table.clone(), policy.to_string())));

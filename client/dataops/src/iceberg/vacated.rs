@@ -12,7 +12,7 @@ use crate::path::{join, split};
 const PREFIX: &str = ".weft-moved-";
 const LIFETIME_S: i64 = 24 * 3600;
 /// With the prefix, it still is a file name.
-const MAX_NAME_BYTES: usize = 240;
+const MAX_NAME_BYTES: usize = 234;
 
 /// The path of the mark that keeps engines from making the directory `path`, if there is one.
 pub async fn vacancy_mark(fs: &Fs, path: &str) -> Result<Option<String>> {
@@ -21,7 +21,8 @@ pub async fn vacancy_mark(fs: &Fs, path: &str) -> Result<Option<String>> {
     }
 
     let (parent, name) = split(path);
-    let path = join(parent, mark_of(name));
+    let Some(dir) = visible(fs.metadata(join(parent, "")).await.map_err(Into::into))? else { return Ok(None) };
+    let path = join(parent, mark_of(&dir, name));
     let mark = visible(fs.symlink_metadata(&path).await.map_err(Into::into))?;
     Ok(mark.filter(holds).map(|_| path))
 }
@@ -34,13 +35,15 @@ pub(super) async fn mark(parent: &Dir, name: &str) -> Result<()> {
     {
         visible(parent.remove_revision(expired, attr).await)?;
     }
-    parent.put(&mark_of(name), Default::default(), None, Expect::Any).await.map(drop)
+    parent.put(&mark_of(&parent.attr, name), Default::default(), None, Expect::Any).await.map(drop)
 }
 
 fn holds(mark: &Attr) -> bool {
     mark.mtime.secs > now_s() - LIFETIME_S
 }
 
-fn mark_of(name: &str) -> String {
-    format!("{PREFIX}{}", &name[..name.floor_char_boundary(MAX_NAME_BYTES)])
+/// A copy in another directory is no mark. Clones, mirrors and backups keep the time of birth.
+fn mark_of(dir: &Attr, name: &str) -> String {
+    let birth = dir.btime.secs as u32 ^ dir.btime.nanos;
+    format!("{PREFIX}{birth:08x}-{}", &name[..name.floor_char_boundary(MAX_NAME_BYTES)])
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use weft_core::access::guard::tables::entry_of;
+use weft_core::access::guard::tables::{entry_of, leads_out};
 use weft_core::namespace::inode::{Attr, Kind};
 
 use super::Job;
@@ -20,6 +20,6 @@ impl Job<'_> {
         let file = self.then.open(&self.fs.cred, source.ino, true, false).await?;
         let entry = file.read_metadata_at(0, MAX_ENTRY_BYTES).await?;
         file.close().await?;
-        Ok(String::from_utf8_lossy(&entry).contains("\"../"))
+        Ok(leads_out(&entry))
     }
 }

@@ -218,6 +218,8 @@ pub enum VolumeAsk {
     /// `Tables`; see [`crate::access::guard::Judge::tables`]. The volume may be deleted. Nodes before feature level 12
     /// lack it.
     Tables(TableSearch),
+    /// `Places`; see [`crate::access::guard::tables::places_in`]. For governors. Nodes before feature level 12 lack it.
+    PlacesIn { epoch: Option<Epoch>, dirs: Vec<String>, other: VolumeId, other_epoch: Option<Epoch> },
     /// `Volumes`: those that its junctions lead to. Nodes only.
     NestedVolumes { map_version: u64 },
     /// `MovedAliases`; see [`crate::access::guard::moved_aliases`]. For nodes and governors. Nodes before feature level
@@ -308,6 +310,8 @@ pub enum GovernAnswer {
     LoggedModels { runs: Vec<(String, String)>, next: Option<String> },
     /// A page.
     Tables(TablePage),
+    /// For [`VolumeAsk::PlacesIn`].
+    Places(Vec<Option<String>>),
     /// Never sent.
     SourceCopies(SourceCopies),
     /// For [`VolumeAsk::IsErased`].

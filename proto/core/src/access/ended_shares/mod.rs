@@ -16,7 +16,7 @@ mod store;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::lineage::Lineage;
-pub(crate) use self::stand_ins::note_restored;
+pub(crate) use self::stand_ins::{first_of, note_restored};
 pub(crate) use self::store::{REPEATED, record};
 use super::group_gids::GROUP_GIDS;
 use super::guard::{seen, split};

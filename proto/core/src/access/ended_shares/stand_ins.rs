@@ -106,7 +106,8 @@ pub(super) fn namesakes(
     Ok(found)
 }
 
-fn first_of(view: &dyn View, space: SpaceId, inode: Birth) -> Result<Birth, ViewError> {
+/// The first original of a restored inode, or else the inode itself.
+pub(crate) fn first_of(view: &dyn View, space: SpaceId, inode: Birth) -> Result<Birth, ViewError> {
     Ok(records::get(view, &keys::restored_original(space, inode))?.unwrap_or(inode))
 }
 

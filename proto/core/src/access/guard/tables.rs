@@ -5,15 +5,19 @@ use serde_json::Value;
 
 use super::erased::entries;
 use super::ledger::{descend, inline_text};
+use super::paths::{names_to, text};
 use super::{Judge, seen, split};
+use crate::access::ended_shares::first_of;
 use crate::governance::governs;
+use crate::governance::hints::Birth;
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::name::Name;
 use crate::namespace::fail::Fail;
+use crate::namespace::inode::Kind;
 use crate::namespace::layers::Layers;
-use crate::namespace::{clone, snapshot};
+use crate::namespace::{clone, records, snapshot};
 use crate::refusal::Refusal;
-use crate::view::ViewError;
+use crate::view::{View, ViewError};
 
 /// The directory in a namespace that has an entry for each name.
 pub const NAMES_DIR: &str = ".iceberg";
@@ -160,6 +164,42 @@ pub fn entry_of(path: &str) -> Option<(&str, &str)> {
     let (names, file) = path.rsplit_once('/')?;
     let (namespace, last) = names.rsplit_once('/').unwrap_or(("", names));
     Some((namespace, file.strip_suffix(ENTRY_SUFFIX).filter(|_| last == NAMES_DIR)?))
+}
+
+/// Whether the text of an entry leads out of its namespace.
+pub fn leads_out(entry: &[u8]) -> bool {
+    let entry: Value = serde_json::from_slice(entry).unwrap_or_default();
+    entry["directory"].as_str().is_some_and(|way| way.starts_with("../"))
+}
+
+/// The paths that directories have in another volume or snapshot of their space. One that was restored may have its original's.
+///
+/// # Errors
+/// The store failed. The inner error: a volume or a snapshot is gone.
+pub fn places_in(
+    view: &dyn View,
+    (volume, epoch): (VolumeId, Option<Epoch>),
+    dirs: &[String],
+    (other, other_epoch): (VolumeId, Option<Epoch>),
+) -> Result<Result<Vec<Option<String>>, Refusal>, ViewError> {
+    let find = || -> Result<_, Fail> {
+        let space = records::head(view, volume)?.space;
+        let (here, there) = (State { layers: seen(view, volume, epoch)?, volume }, seen(view, other, other_epoch)?);
+
+        let place_of = |dir: &String| {
+            let Some(ino) = here.find(dir)? else { return Ok(None) };
+            let own = Birth { ino, time: records::inode(&here.layers, volume, ino)?.btime };
+            for birth in [own, first_of(view, space, own)?] {
+                let found = records::inode_if(&there, other, birth.ino)?;
+                if found.is_some_and(|it| it.kind == Kind::Directory && it.btime == birth.time && it.nlink > 0) {
+                    return Ok(Some(text(&names_to(&there, other, birth.ino)?)));
+                }
+            }
+            Ok(None)
+        };
+        dirs.iter().map(place_of).collect()
+    };
+    split(find())
 }
 
 /// A volume, now or in a snapshot.
