@@ -438,6 +438,33 @@ def test_a_copy_of_the_mark_of_a_move_blocks_nothing(lake):
     assert "copy/pay/file" in lake.files(name)
 
 
+def test_a_policy_covers_its_tables_under_their_earlier_names(lake, tmp_path):
+    _, key = user(lake, tmp_path, 2024)
+    name, catalog = lake.warehouse()
+    is_governed = closed_to_colleagues(lake, name)
+    catalog.create_namespace("staging")
+    for table in ("renamed", "restored", "late"):
+        create(catalog, 1, name=f"staging.{table}")
+    lake.weft("snapshot", "create", f"{name}@then")
+    lake.weft("volume", "clone", f"{name}@then", f"{name}-early")
+    catalog.purge_table("staging.restored")
+    lake.weft("restore", f"/{name}/staging")
+
+    for table in ("renamed", "restored"):
+        catalog.rename_table(f"staging.{table}", f"sales.{table}")
+    lake.weft("policy", "attach", name, f"/{name}/sales")
+
+    def readable(state):
+        return [table for table in ("renamed", "restored", "late") if may_read(lake, key, state, f"staging/{table}")]
+
+    wait_until(lambda: readable(f"{name}/.snapshot/then") == readable(f"{name}-early") == ["late"])
+    assert not is_governed(create(catalog, name="staging.renamed").location().removeprefix("s3:/"))
+
+    catalog.rename_table("staging.late", "sales.late")
+    lake.weft("volume", "clone", f"{name}@then", f"{name}-late")
+    assert is_governed(f"/{name}-late/staging/late")
+
+
 def test_a_promotion_takes_no_table_out_of_its_policy(lake, tmp_path):
     name, catalog = lake.warehouse()
     is_governed = closed_to_colleagues(lake, name)
@@ -450,11 +477,11 @@ def test_a_promotion_takes_no_table_out_of_its_policy(lake, tmp_path):
 
     catalog.purge_table("staging.restored")
     lake.weft("restore", f"/{name}/staging")
+    lake.weft("policy", "attach", name, f"/{name}/sales")
     for table in governed:
         catalog.rename_table(f"staging.{table}", f"sales.{table}")
     catalog.drop_table("sales.dropped")
     lake.weft("share", f"/{name}/sales", "--with", "others", "--remove")
-    lake.weft("policy", "attach", name, f"/{name}/sales")
 
     # This administrator may not enter the namespace.
     lake.weft("user", "add", name, "--role", "admin", "--out", tmp_path / "credential")
@@ -476,7 +503,10 @@ def test_a_table_leaves_the_namespace_below_its_own(lake, tmp_path):
     catalog.rename_table("sales.placed", "sales.other")
     catalog.rename_table("sales.other", "sales.placed")
     lake.weft(*share)
-    assert [numbers(lake.catalog(name, key).load_table(f"sales.{table}")) for table in ("renamed", "placed")] == [[1], [2]]
+    assert [numbers(lake.catalog(name, key).load_table(f"sales.{table}")) for table in ("renamed", "placed")] == [
+        [1],
+        [2],
+    ]
 
 
 def test_a_share_concludes_the_move_that_follows_a_first_commit(lake, tmp_path):

@@ -65,6 +65,10 @@ pub(crate) async fn clone(
     let made = client.clone_volume(&source, &from, name, at.as_ref().map(ClusterPath::as_bytes)).await;
     let made = with_junction_hint(made, name, &doing)?;
     super::governance::tenant::allocate(&client, made.info().tenant).await;
+
+    let governed = promotion::govern_clone(&Fs::new(client.clone(), system::cred()), &made, &source).await;
+    let doing = format!("give the tables of the new volume {name} their policies (delete it, and repeat this)");
+    governed.doing(&doing)?.into_iter().for_each(output::note);
     super::governance::not_strict::warn_of_junction(&client, at.as_ref()).await;
     warn_of_foreign_tables(&client, name, &snapshot.volume).await;
 

@@ -1,12 +1,15 @@
 //! Extends a policy on a namespace or a table to the other directories that its names lead to: in the volume, in its clones,
-//! also deleted ones that are kept, and in their snapshots. The cluster finds those, since a governor may read none.
+//! also deleted ones that are kept, and in their snapshots; and to its tables where those have other names. The cluster finds
+//! them, since a governor may read none.
+
+use std::slice::from_ref;
 
 use weft_client::fs::Fs;
 use weft_client::site::{Volume, VolumeState};
 use weft_core::access::guard::tables::{TableLink, TableSearch};
 
 use super::view::volume_root;
-use crate::error::{At, Error, Result};
+use crate::error::{At, Error, Result, optional, visible};
 use crate::path::{canonicalize, is_within};
 
 /// A directory that a policy has been attached to. Paths begin at the root of its volume.
@@ -15,17 +18,23 @@ struct Attached<'a> {
     path: &'a str,
     /// The entry of its name, if it is a table's.
     entry: Option<String>,
+    volume: &'a Volume,
+    /// The path of that in the cluster.
+    root: &'a str,
+    /// Those of the tables that it has now.
+    directories: Vec<String>,
 }
 
 /// Returns notes.
 pub(crate) async fn cover(fs: &Fs, path: &str, policy: &str) -> Result<Vec<String>> {
     let whole = canonicalize(fs, path).await?;
-    let path = &whole[volume_root(fs, &whole).await?.len()..];
+    let (root, path) = whole.split_at(volume_root(fs, &whole).await?.len());
     let own = fs.locate(&whole).await?.volume;
 
     let tables = fs.client().tables(fs.cred(), own.info(), TableSearch::new(None, path)).await.at(&whole)?;
     let entry = tables.iter().find(|table| table.directory == path).map(TableLink::entry);
-    let attached = Attached { policy, path, entry };
+    let directories = tables.into_iter().filter(|table| table.is_current).map(|table| table.directory).collect();
+    let attached = Attached { policy, path, entry, volume: own.info(), root, directories };
 
     let mut volumes = fs.client().volumes().await?;
     volumes.retain(|each| {
@@ -42,6 +51,7 @@ pub(crate) async fn cover(fs: &Fs, path: &str, policy: &str) -> Result<Vec<Strin
         });
         notes.extend(covered?);
     }
+    notes.dedup();
     Ok(notes)
 }
 
@@ -67,6 +77,48 @@ impl Attached<'_> {
                     volume.name
                 ));
                 governed.push(table.directory);
+            }
+        }
+        notes.extend(Box::pin(self.cover_moved(fs, volume, governed)).await?);
+        Ok(notes)
+    }
+
+    /// Covers the tables that a volume or its snapshots have outside the `governed` paths.
+    async fn cover_moved(&self, fs: &Fs, volume: &Volume, mut governed: Vec<String>) -> Result<Vec<String>> {
+        let client = fs.client();
+        let mut epochs = vec![None];
+        if volume.is_live() && !self.directories.is_empty() {
+            let snapshots = client.volume_by_id(volume.id).await?.snapshots(fs.cred()).await?;
+            epochs.extend(snapshots.iter().map(|snapshot| Some(snapshot.epoch)));
+        }
+
+        let mut notes = Vec::new();
+        let now = (self.volume, None);
+        for then in epochs.into_iter().map(|epoch| (volume, epoch)) {
+            let places = optional(client.places_in(now, &self.directories, then).await)?.unwrap_or_default();
+            for (dir, place) in self.directories.iter().zip(places).filter_map(|(dir, place)| Some((dir, place?))) {
+                if governed.iter().any(|top| is_within(&place, top)) {
+                    continue;
+                }
+
+                // A policy follows its own directory, which spares a later table at the old path. A restored copy is another.
+                let is_same = client.places_in(then, from_ref(&place), now).await? == [Some(dir.clone())];
+                let own = visible(fs.locate(format!("{}{dir}", self.root)).await.map_err(Error::from))?;
+                let covered = match own.filter(|_| is_same) {
+                    Some(_) if dir == self.path => continue,
+                    Some(own) => {
+                        own.volume.set_policy(own.found.ino, self.policy, true).await.at(dir)?;
+                        format!("{}:{dir}", self.volume.name)
+                    }
+                    None => {
+                        client.attach_at(volume, &place, self.policy).await?;
+                        format!("{}:{place}", volume.name)
+                    }
+                };
+                notes.push(format!(
+                    "the table in {dir} was in {place}, so {covered} has the policy until it is detached there"
+                ));
+                governed.push(place);
             }
         }
         Ok(notes)
