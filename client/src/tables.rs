@@ -41,6 +41,20 @@ impl Client {
         Ok(all)
     }
 
+    /// The epochs of a volume's snapshots, which a governor need not be able to list. Governors only.
+    pub async fn snapshot_epochs(&self, cred: &Cred, volume: &site::Volume) -> Result<Vec<Epoch>> {
+        let mut all = Vec::new();
+        loop {
+            match self.search_tables(cred, volume, TableSearch::new(all.last().copied(), "")).await {
+                Ok((_, Some(later))) => all.push(later),
+                Ok((_, None)) => return Ok(all),
+                // It has been deleted meanwhile.
+                Err(error) if matches!(error.refusal(), Some(Refusal::NoSnapshot { .. })) && all.pop().is_some() => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
     /// The paths that directories have in another volume or snapshot of their space. Governors only.
     pub async fn places_in(
         &self,

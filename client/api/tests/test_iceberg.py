@@ -465,6 +465,26 @@ def test_a_policy_covers_its_tables_under_their_earlier_names(lake, tmp_path):
     assert is_governed(f"/{name}-late/staging/late")
 
 
+def test_a_governor_who_may_not_list_the_volume_covers_each_nights_table(lake, tmp_path):
+    _, key = user(lake, tmp_path, 2025)
+    name, catalog = lake.warehouse()
+    closed_to_colleagues(lake, name)
+    catalog.create_namespace("staging")
+    for night in ("mon", "tue"):
+        create(catalog, 1, name="staging.pay", location=f"s3://{name}/staging/pay")
+        lake.weft("snapshot", "create", f"{name}@{night}")
+        catalog.rename_table("staging.pay", f"sales.{night}")
+
+    root = f"{os.environ['MOUNT']}/{name}"
+    wait_until(lambda: os.path.exists(root))
+    os.chmod(root, 0o711)
+    lake.weft("user", "add", name, "--role", "governance", "--out", tmp_path / "credential")
+    lake.weft("--credential", tmp_path / "credential", "policy", "attach", name, f"/{name}/sales")
+    for night in ("mon", "tue"):
+        assert lake.weft("policy", "show", name).count(f"/sales/{night}")
+    wait_until(lambda: not any(may_read(lake, key, f"{name}@{night}", "staging/pay") for night in ("mon", "tue")))
+
+
 def test_a_promotion_takes_no_table_out_of_its_policy(lake, tmp_path):
     name, catalog = lake.warehouse()
     is_governed = closed_to_colleagues(lake, name)

@@ -2,6 +2,7 @@
 //! also deleted ones that are kept, and in their snapshots; and to its tables where those have other names. The cluster finds
 //! them, since a governor may read none.
 
+use std::collections::BTreeSet;
 use std::slice::from_ref;
 
 use weft_client::fs::Fs;
@@ -86,15 +87,15 @@ impl Attached<'_> {
     /// Covers the tables that a volume or its snapshots have outside the `governed` paths.
     async fn cover_moved(&self, fs: &Fs, volume: &Volume, mut governed: Vec<String>) -> Result<Vec<String>> {
         let client = fs.client();
-        let mut epochs = vec![None];
-        if volume.is_live() && !self.directories.is_empty() {
-            let snapshots = client.volume_by_id(volume.id).await?.snapshots(fs.cred()).await?;
-            epochs.extend(snapshots.iter().map(|snapshot| Some(snapshot.epoch)));
+        if self.directories.is_empty() {
+            return Ok(Vec::new());
         }
+        let epochs = client.snapshot_epochs(fs.cred(), volume).await?.into_iter().map(Some).chain([None]);
 
+        let mut bound = BTreeSet::from([self.path]);
         let mut notes = Vec::new();
         let now = (self.volume, None);
-        for then in epochs.into_iter().map(|epoch| (volume, epoch)) {
+        for then in epochs.map(|epoch| (volume, epoch)) {
             let places = optional(client.places_in(now, &self.directories, then).await)?.unwrap_or_default();
             for (dir, place) in self.directories.iter().zip(places).filter_map(|(dir, place)| Some((dir, place?))) {
                 if governed.iter().any(|top| is_within(&place, top)) {
@@ -105,20 +106,20 @@ impl Attached<'_> {
                 let is_same = client.places_in(then, from_ref(&place), now).await? == [Some(dir.clone())];
                 let own = visible(fs.locate(format!("{}{dir}", self.root)).await.map_err(Error::from))?;
                 let covered = match own.filter(|_| is_same) {
-                    Some(_) if dir == self.path => continue,
+                    Some(_) if !bound.insert(dir) => continue,
                     Some(own) => {
                         own.volume.set_policy(own.found.ino, self.policy, true).await.at(dir)?;
                         format!("{}:{dir}", self.volume.name)
                     }
                     None => {
                         client.attach_at(volume, &place, self.policy).await?;
+                        governed.push(place.clone());
                         format!("{}:{place}", volume.name)
                     }
                 };
                 notes.push(format!(
                     "the table in {dir} was in {place}, so {covered} has the policy until it is detached there"
                 ));
-                governed.push(place);
             }
         }
         Ok(notes)

@@ -142,7 +142,8 @@ impl Judge<'_> {
 
     fn later_snapshot(&self, search: &TableSearch) -> Result<Option<Epoch>, Fail> {
         let path = &search.path;
-        let sign = if entry_of(path).is_some() { path.clone() } else { format!("{path}/{NAMES_DIR}") };
+        let is_own_sign = path.is_empty() || entry_of(path).is_some();
+        let sign = if is_own_sign { path.clone() } else { format!("{path}/{NAMES_DIR}") };
 
         // A clone also has the earlier snapshots of its origins.
         let mut epoch = search.epoch.unwrap_or(Epoch(0));
