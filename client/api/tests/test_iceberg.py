@@ -407,9 +407,30 @@ def test_a_restore_leads_no_name_out_of_a_closed_namespace(lake):
     assert "outside its namespace" in failure("restore", f"/{name}/sales", "--overwrite")
     assert numbers(catalog.load_table("sales.pay")) == [1, 2]
 
+    for path in ("", "/staging", "/staging/pay", "/staging/pay/data"):
+        assert "outside its namespace" in failure("restore", f"/{name}{path}")
+    assert "outside its namespace" in failure("restore", f"/{name}/staging", "--to", f"/{name}/copy")
+
     catalog.purge_table("sales.pay")
+    assert "with --to" in failure("restore", f"/{name}")
+    assert "/pay/" not in lake.files(name)
+
+    lake.weft("restore", f"/{name}/staging/pay", "--to", f"/{name}/sales/pay")
+    newest = max(file for file in lake.files(f"{name}/sales/pay").split() if file.endswith(".metadata.json"))
+    assert numbers(catalog.register_table("sales.pay", f"s3://{newest}")) == [1]
+
+
+def test_a_restore_brings_back_an_outlying_table_of_an_open_namespace(lake):
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    create(catalog, 1, name="staging.pay")
+    register_as(catalog, "staging.pay", "sales.pay")
+    lake.weft("snapshot", "create", f"{name}@then")
+    catalog.drop_table("sales.pay")
+    lake.weft("rm", "-r", f"/{name}/staging/pay")
+
     lake.weft("restore", f"/{name}")
-    assert numbers(catalog.load_table("sales.pay")) == [1] and "staging/pay/" not in lake.files(name)
+    assert numbers(catalog.load_table("sales.pay")) == [1]
 
 
 def test_a_restore_gives_a_moved_table_its_name_back(lake):

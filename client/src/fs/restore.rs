@@ -38,6 +38,7 @@ const CONCURRENCY: usize = 16;
 
 const IN_TOPIC: &str = "a topic is not overwritten: delete the topic, and restore it";
 const OUTLYING_TABLE: &str = "the table of this name was outside its namespace then, and stays as it is: copy its rows from the snapshot, or roll back";
+const CLOSED_TABLE: &str = "this table was outside its namespace then, and would be open to people whom that keeps out: restore it into the namespace with --to, and register it";
 
 /// What to restore, and where.
 #[derive(Clone, Debug, Default)]
@@ -81,7 +82,8 @@ impl Fs {
     ///
     /// # Errors
     /// No snapshot has the path; another file is at it (EEXIST); the copy would lose a policy that the caller cannot
-    /// attach. Files were erased (EACCES), or would overwrite a topic or a table's name (EINVAL); all others have then been restored.
+    /// attach. Files were erased (EACCES), or would overwrite a topic or a table's name, or open a table of a
+    /// closed namespace (EINVAL); all others have then been restored.
     pub async fn restore(&self, path: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
         let path = path.as_ref();
         let (live, names, shown) = self.split_at_volume(path).await?;
@@ -115,6 +117,14 @@ impl Fs {
             }
         }
 
+        let mut place = PathBuf::from("/");
+        for (name, dir) in names.iter().zip(&chain[1..]) {
+            place.push(path_of(name.as_bytes()));
+            if job.is_in_place && Box::pin(job.bypasses_namespace(dir, &place)).await.map_err(at(path))? {
+                return Err(Error::new(path, Refusal::Invalid { why: CLOSED_TABLE.into() }));
+            }
+        }
+
         let mut parents = Vec::new();
         let top = chain[chain.len() - 1].clone();
         let entry = match &options.to {
@@ -128,10 +138,12 @@ impl Fs {
                 return Err(Error::new(target, Refusal::Invalid { why: why.into() }));
             }
             Some(entry) => {
-                job.run(Item { source: top, parent: entry.parent, name: entry.name, path: target.clone(), marks })
-                    .await?
+                let ResolvedParent { parent, name, .. } = entry;
+                job.run(Item { source: top, place, parent, name, path: target.clone(), marks }).await?
             }
-            None => job.fill(Dir { source: top, ino: Ino::ROOT, path: target.clone(), is_new: false, marks }).await?,
+            None => {
+                job.fill(Dir { source: top, place, ino: Ino::ROOT, path: target.clone(), is_new: false, marks }).await?
+            }
         }
 
         for (source, ino) in parents.iter().rev() {
@@ -229,6 +241,8 @@ impl Fs {
 /// An entry of the snapshot, and where it goes.
 struct Item {
     source: Attr,
+    /// Its path there.
+    place: PathBuf,
     parent: Ino,
     name: Name,
     path: PathBuf,
@@ -238,6 +252,7 @@ struct Item {
 /// A directory of the snapshot, and the one that it is restored into.
 struct Dir {
     source: Attr,
+    place: PathBuf,
     ino: Ino,
     path: PathBuf,
     is_new: bool,
@@ -255,7 +270,7 @@ struct Job<'a> {
     links: Mutex<BTreeMap<Ino, Ino>>,
     /// The files that were left out.
     erased: Mutex<Vec<PathBuf>>,
-    /// Those that were not overwritten, each with the reason.
+    /// Those that were refused, each with the reason.
     refused: Mutex<Vec<(PathBuf, &'static str)>>,
     restored: Mutex<Restored>,
 }
@@ -318,6 +333,7 @@ impl Job<'_> {
                     let path = dir.path.join(path_of(entry.name.as_bytes()));
                     Some(Item {
                         source: entry.attr?,
+                        place: dir.place.join(path_of(entry.name.as_bytes())),
                         parent: dir.ino,
                         name: entry.name,
                         path,
@@ -330,7 +346,7 @@ impl Job<'_> {
                 let (linked, single): (Vec<_>, Vec<_>) = items.into_iter().partition(|item| is_linked(&item.source));
                 for (items, concurrency) in [(single, CONCURRENCY), (linked, 1)] {
                     let restored =
-                        futures::stream::iter(items).map(|item| self.restore(item)).buffer_unordered(concurrency);
+                        futures::stream::iter(items).map(|item| self.restore_below(item)).buffer_unordered(concurrency);
                     left.extend(restored.try_collect::<Vec<_>>().await?.into_iter().flatten());
                 }
 
@@ -354,6 +370,18 @@ impl Job<'_> {
         Ok(())
     }
 
+    /// As [`Job::restore`], for an entry that the caller has not named.
+    async fn restore_below(&self, item: Item) -> Result<Option<Dir>> {
+        match Box::pin(self.bypasses_namespace(&item.source, &item.place)).await {
+            Ok(true) => {
+                self.refused.lock().push((item.path, CLOSED_TABLE));
+                Ok(None)
+            }
+            Err(error) if error.reason() != Reason::Erased => Err(at(&item.path)(error)),
+            _ => self.restore(item).await,
+        }
+    }
+
     /// Restores one entry. Returns a directory that has yet to be filled.
     async fn restore(&self, item: Item) -> Result<Option<Dir>> {
         let path = item.path.clone();
@@ -367,7 +395,7 @@ impl Job<'_> {
     }
 
     async fn restore_entry(&self, item: Item) -> crate::Result<Option<Dir>> {
-        let Item { source, parent, name, path, mut marks } = item;
+        let Item { source, place, parent, name, path, mut marks } = item;
         if self.options.to.is_some() {
             marks.extend(Box::pin(self.marks_of(&source, None)).await?);
         }
@@ -388,7 +416,7 @@ impl Job<'_> {
         match &existing {
             Some(Found::Inode(attr)) if is_dir && attr.kind == Kind::Directory => {
                 self.keep_policies(&source, attr.ino).await?;
-                return Ok(Some(Dir { source, ino: attr.ino, path, is_new: false, marks }));
+                return Ok(Some(Dir { source, place, ino: attr.ino, path, is_new: false, marks }));
             }
             Some(Found::Inode(attr)) if is_same => {
                 if is_linked(&source) {
@@ -420,7 +448,7 @@ impl Job<'_> {
         let source = Box::pin(self.without_ended_shares(source)).await?;
         if is_dir {
             let ino = self.make_directory(&source, parent, &name, &marks).await?;
-            return Ok(Some(Dir { source, ino, path, is_new: true, marks: Marks::new() }));
+            return Ok(Some(Dir { source, place, ino, path, is_new: true, marks: Marks::new() }));
         }
 
         let entry = ResolvedParent { volume: self.now.clone(), parent, name };

@@ -73,8 +73,11 @@ async fn present_places(
     former: &Volume,
     before: &Tables,
 ) -> Result<Places> {
-    let (new, former) = ((new.info(), epoch), (former.info(), None));
-    let [after, before] = [after, before].map(|tables| Vec::from_iter(tables.values().cloned()));
+    let new = (new.info(), epoch);
+    let former = (former.info(), None);
+    let after = Vec::from_iter(after.values().cloned());
+    let before = Vec::from_iter(before.values().cloned());
+
     let forth = fs.client().places_in(new, &after, former).await?;
     let back = fs.client().places_in(former, &before, new).await?;
 

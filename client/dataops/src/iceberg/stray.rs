@@ -1,8 +1,7 @@
 //! *Stray* tables: those that a rename has left in the directory of another namespace. Iceberg's clients expect that of a
 //! rename. But the namespace's mode does not protect them, so in a cluster with users they stay only while they are empty.
 
-use weft_client::Attr;
-use weft_core::access::{Acl, EXECUTE, READ, Who};
+use weft_core::access::guard::tables::keeps_out_a_reader;
 
 use super::error::{Error, Result};
 use super::format::Commit;
@@ -95,11 +94,4 @@ impl Warehouse {
             checked => checked.map(drop),
         }
     }
-}
-
-fn keeps_out_a_reader(dir: &Attr, table: &Attr) -> bool {
-    let [dir, table] = [dir, table].map(|attr| attr.acl.clone().unwrap_or_else(|| Acl::from_mode(attr.mode)));
-    let all = table.users().map(Who::User).chain(table.groups().map(Who::Group)).chain([Who::Others]);
-    let mut readers = all.filter(|who| table.effective(*who).unwrap_or(0) & READ != 0);
-    readers.any(|who| dir.effective(who).or(dir.effective(Who::Others)).unwrap_or(0) & EXECUTE == 0)
 }

@@ -10,8 +10,15 @@ use crate::Result;
 use crate::governance::{is_too_new, unexpected};
 
 impl Job<'_> {
-    /// The attributes of a snapshot's inode, with the ACLs and the mode that its copy may have.
+    /// As [`Job::restricted`], for a copy that is made and counts as restored.
     pub(super) async fn without_ended_shares(&self, source: Attr) -> Result<Attr> {
+        let copy = self.restricted(source.clone()).await?;
+        self.restored.lock().unshared += u64::from(copy != source);
+        Ok(copy)
+    }
+
+    /// The attributes of a snapshot's inode, with the ACLs and the mode that its copy may have.
+    pub(super) async fn restricted(&self, source: Attr) -> Result<Attr> {
         if !self.may_be_shared(&source) {
             return Ok(source);
         }
@@ -20,10 +27,7 @@ impl Job<'_> {
         match self.now.ask(&self.fs.cred, ask).await {
             Ok(GovernAnswer::Acls { access, default }) => {
                 let mode = (source.mode & !0o777) | access.mode();
-                let copy =
-                    Attr { mode, acl: (!access.is_mode()).then_some(access), default_acl: default, ..source.clone() };
-                self.restored.lock().unshared += u64::from(copy != source);
-                Ok(copy)
+                Ok(Attr { mode, acl: (!access.is_mode()).then_some(access), default_acl: default, ..source })
             }
             Ok(_) => Err(unexpected()),
             Err(error) if is_too_new(&error) => Ok(source),
@@ -44,7 +48,7 @@ impl Job<'_> {
         }
     }
 
-    fn may_be_shared(&self, inode: &Attr) -> bool {
+    pub(super) fn may_be_shared(&self, inode: &Attr) -> bool {
         let is_open = inode.kind != Kind::Symlink && inode.mode & 0o077 != 0 || inode.acl.is_some();
         is_open && self.fs.client.is_authenticated()
     }

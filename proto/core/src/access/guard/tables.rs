@@ -8,12 +8,13 @@ use super::ledger::{descend, inline_text};
 use super::paths::{names_to, text};
 use super::{Judge, seen, split};
 use crate::access::ended_shares::first_of;
+use crate::access::{Acl, EXECUTE, READ, Who};
 use crate::governance::governs;
 use crate::governance::hints::Birth;
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::name::Name;
 use crate::namespace::fail::Fail;
-use crate::namespace::inode::Kind;
+use crate::namespace::inode::{Attr, Kind};
 use crate::namespace::layers::Layers;
 use crate::namespace::{clone, records, snapshot};
 use crate::refusal::Refusal;
@@ -173,6 +174,29 @@ pub fn leads_out(entry: &[u8]) -> bool {
     entry["directory"].as_str().is_some_and(|way| way.starts_with("../"))
 }
 
+/// The namespace of the name that a pointer in `dir` claims.
+pub fn namespace_of(dir: &str, pointer: &[u8]) -> Option<String> {
+    let name = claimed_name(dir, &serde_json::from_slice(pointer).ok()?)?;
+    Some(name.rsplit_once('/')?.0.into())
+}
+
+/// Whether a namespace is closed to someone who may read a table's directory.
+pub fn keeps_out_a_reader(namespace: &Attr, table: &Attr) -> bool {
+    let acl_of = |attr: &Attr| attr.acl.clone().unwrap_or_else(|| Acl::from_mode(attr.mode));
+    let namespace = acl_of(namespace);
+    let table = acl_of(table);
+
+    let all = table.users().map(Who::User).chain(table.groups().map(Who::Group)).chain([Who::Others]);
+    let mut readers = all.filter(|who| table.effective(*who).unwrap_or(0) & READ != 0);
+    readers.any(|who| namespace.effective(who).or(namespace.effective(Who::Others)).unwrap_or(0) & EXECUTE == 0)
+}
+
+fn claimed_name(dir: &str, pointer: &Value) -> Option<String> {
+    let has_moved = pointer["moving"]["to"].as_str().is_some_and(|to| dir.ends_with(to));
+    let name = if has_moved { &pointer["moving"]["name"] } else { &pointer["name"] };
+    follow(dir, &format!("{}/{}", name["namespace"].as_str()?, escape(name["table"].as_str()?)))
+}
+
 /// The paths that directories have in another volume or snapshot of their space. One that was restored may have its original's.
 ///
 /// # Errors
@@ -185,7 +209,8 @@ pub fn places_in(
 ) -> Result<Result<Vec<Option<String>>, Refusal>, ViewError> {
     let find = || -> Result<_, Fail> {
         let space = records::head(view, volume)?.space;
-        let (here, there) = (State { layers: seen(view, volume, epoch)?, volume }, seen(view, other, other_epoch)?);
+        let here = State { layers: seen(view, volume, epoch)?, volume };
+        let there = seen(view, other, other_epoch)?;
 
         let place_of = |dir: &String| {
             let Some(ino) = here.find(dir)? else { return Ok(None) };
@@ -267,10 +292,6 @@ impl State<'_> {
 
     /// The name that the pointer in a directory claims.
     fn name_of(&self, dir: &str) -> Result<Option<String>, ViewError> {
-        let pointer = self.document(&format!("{dir}/{POINTER}"))?;
-        let has_moved = pointer["moving"]["to"].as_str().is_some_and(|to| dir.ends_with(to));
-        let name = if has_moved { &pointer["moving"]["name"] } else { &pointer["name"] };
-        let parts = name["namespace"].as_str().zip(name["table"].as_str());
-        Ok(parts.and_then(|(way, table)| follow(dir, &format!("{way}/{}", escape(table)))))
+        Ok(claimed_name(dir, &self.document(&format!("{dir}/{POINTER}"))?))
     }
 }
