@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use serde::Serialize;
 use weft_client::fs::Fs;
 use weft_client::site::NodeStatus;
 use weft_client::stall::{LONG_GRACE, StallTimer, stalled};
-use weft_client::{Client, Error, Refusal, Snapshot, Timestamp, UnfinishedPromotion, Volume};
+use weft_client::{Client, Cred, Error, Refusal, SlotRef, Snapshot, Timestamp, UnfinishedPromotion, Volume};
 use weft_dataops::iceberg::ForeignTables;
 use weft_dataops::locate::has_public_path;
 use weft_dataops::promotion::{self, Promoted};
@@ -62,13 +63,7 @@ pub(crate) async fn clone(
     let from = source.snapshot(&system::cred(), snapshot.name.clone()).await.doing(&doing)?;
 
     let at = junction.path(&source, name).await?;
-    let made = client.clone_volume(&source, &from, name, at.as_ref().map(ClusterPath::as_bytes)).await;
-    let made = with_junction_hint(made, name, &doing)?;
-    super::governance::tenant::allocate(&client, made.info().tenant).await;
-
-    let governed = promotion::govern_clone(&Fs::new(client.clone(), system::cred()), &made, &source).await;
-    let doing = format!("give the tables of the new volume {name} their policies (delete it, and repeat this)");
-    governed.doing(&doing)?.into_iter().for_each(output::note);
+    let made = create(&source, &from, name, at.as_ref(), &doing).await?;
     super::governance::not_strict::warn_of_junction(&client, at.as_ref()).await;
     warn_of_foreign_tables(&client, name, &snapshot.volume).await;
 
@@ -82,6 +77,35 @@ pub(crate) async fn clone(
     }
 
     close(&client).await
+}
+
+/// Creates a clone, and gives its tables their policies before it gets a junction. One that cannot get them is deleted.
+pub(super) async fn create(
+    source: &Volume,
+    snapshot: &Snapshot,
+    name: &str,
+    at: Option<&ClusterPath>,
+    doing: &str,
+) -> Result<Volume, Failure> {
+    let client = source.client();
+    let root = Cred::root();
+    let place = OptionFuture::from(at.map(|at| client.resolve_parent(&root, at.as_bytes()))).await;
+    let place = place.transpose().doing(doing)?;
+
+    let made = client.clone_volume(source, snapshot, name, None).await.doing(doing)?;
+    let governed = promotion::govern_clone(&Fs::new(client.clone(), system::cred()), &made, source).await;
+    if governed.is_err() {
+        let removed = client.delete_volume(name).await;
+        removed.doing(format!("delete the new volume {name}, whose tables lack their policies"))?;
+    }
+    governed.doing(doing)?.into_iter().for_each(output::note);
+    super::governance::tenant::allocate(client, made.info().tenant).await;
+
+    if let Some(place) = place {
+        let slot = SlotRef { space: made.info().space, slot: made.info().slot };
+        with_junction_hint(place.volume.create_junction(&root, place.parent, place.name, slot).await, name, doing)?;
+    }
+    Ok(made)
 }
 
 /// Tables with absolute paths still lead to the origin's files. The clone exists already, so a failure is only noted.
