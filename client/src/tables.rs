@@ -79,6 +79,12 @@ impl Client {
         self.make_volume(volume).ask(&Cred::root(), ask).await.map(drop)
     }
 
+    /// As [`crate::Volume::set_policy`], for the directory at a path that the governor need not be able to follow.
+    pub async fn attach_to_directory(&self, volume: &site::Volume, path: &str, policy: &str) -> Result<()> {
+        let ask = VolumeAsk::AttachToDirectory { path: path.into(), policy: policy.into() };
+        self.make_volume(volume).ask(&Cred::root(), ask).await.map(drop)
+    }
+
     /// As [`crate::Volume::attachments`].
     pub async fn attachments_in(&self, cred: &Cred, volume: &site::Volume) -> Result<Vec<(String, Vec<String>)>> {
         Ok(self.make_volume(volume).attachments(cred).await?.unwrap_or_default())

@@ -420,6 +420,23 @@ def test_a_restore_leads_no_name_out_of_a_closed_namespace(lake):
     assert numbers(catalog.register_table("sales.pay", f"s3://{newest}")) == [1]
 
 
+def test_a_restore_names_each_table_that_it_leaves_out(lake):
+    name, catalog = lake.warehouse()
+    catalog.create_namespace("staging")
+    for table in ("one", "two"):
+        create(catalog, 1, name=f"staging.{table}")
+        register_as(catalog, f"staging.{table}", f"sales.{table}")
+    lake.weft("snapshot", "create", f"{name}@then")
+    for table in ("one", "two"):
+        catalog.purge_table(f"sales.{table}")
+    lake.weft("share", f"/{name}/sales", "--with", "others", "--remove")
+
+    said = failure("restore", f"/{name}/staging", "--to", f"/{name}/copy")
+    assert f"/{name}/staging/one" in said and f"/{name}/staging/two" in said
+    lake.weft("restore", f"/{name}/staging", "--to", f"/{name}/sales/back")
+    assert "sales/back/two/data/" in lake.files(name)
+
+
 def test_a_restore_brings_back_an_outlying_table_of_an_open_namespace(lake):
     name, catalog = lake.warehouse()
     catalog.create_namespace("staging")
@@ -485,6 +502,15 @@ def test_a_policy_covers_its_tables_under_their_earlier_names(lake, tmp_path):
     lake.weft("volume", "clone", f"{name}@then", f"{name}-late")
     assert is_governed(f"/{name}-late/staging/late")
 
+    assert "without a junction" in failure(
+        "volume", "clone", f"{name}@then", f"{name}-hidden", "--at", f"/{name}/sales"
+    )
+    assert f"{name}-hidden" in lake.weft("policy", "show", name)
+
+    # The table has an attachment of its own now, and the next one of its name gets the policy from the namespace.
+    catalog.rename_table("sales.renamed", "sales.old")
+    catalog.rename_table("staging.renamed", "sales.renamed")
+
 
 def test_a_governor_who_may_not_list_the_volume_covers_each_nights_table(lake, tmp_path):
     _, key = user(lake, tmp_path, 2025)
@@ -499,10 +525,11 @@ def test_a_governor_who_may_not_list_the_volume_covers_each_nights_table(lake, t
     root = f"{os.environ['MOUNT']}/{name}"
     wait_until(lambda: os.path.exists(root))
     os.chmod(root, 0o711)
+    os.chmod(f"{root}/sales", 0o700)
     lake.weft("user", "add", name, "--role", "governance", "--out", tmp_path / "credential")
     lake.weft("--credential", tmp_path / "credential", "policy", "attach", name, f"/{name}/sales")
-    for night in ("mon", "tue"):
-        assert lake.weft("policy", "show", name).count(f"/sales/{night}")
+    shown = lake.weft("policy", "show", name)
+    assert "/sales/mon" in shown and "/sales/tue" in shown and "/staging" not in shown
     wait_until(lambda: not any(may_read(lake, key, f"{name}@{night}", "staging/pay") for night in ("mon", "tue")))
 
 

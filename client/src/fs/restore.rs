@@ -35,6 +35,8 @@ use crate::{ResolvedParent, Volume};
 
 /// Files that are restored at the same time.
 const CONCURRENCY: usize = 16;
+/// The paths that an error lists for each reason.
+const MAX_NAMED: usize = 100;
 
 const IN_TOPIC: &str = "a topic is not overwritten: delete the topic, and restore it";
 const OUTLYING_TABLE: &str = "the table of this name was outside its namespace then, and stays as it is: copy its rows from the snapshot, or roll back";
@@ -102,6 +104,7 @@ impl Fs {
             fs: self,
             then: live.0.at(&snapshot),
             now: live.0,
+            root: live.1,
             options,
             is_in_place: target == own_path,
             links: Mutex::default(),
@@ -120,7 +123,7 @@ impl Fs {
         let mut place = PathBuf::from("/");
         for (name, dir) in names.iter().zip(&chain[1..]) {
             place.push(path_of(name.as_bytes()));
-            if job.is_in_place && Box::pin(job.bypasses_namespace(dir, &place)).await.map_err(at(path))? {
+            if job.is_in_place && Box::pin(job.bypasses_namespace(dir, &place, &place)).await.map_err(at(path))? {
                 return Err(Error::new(path, Refusal::Invalid { why: CLOSED_TABLE.into() }));
             }
         }
@@ -156,8 +159,8 @@ impl Fs {
             return Err(Error::new(first.as_path(), Refusal::new(Reason::Erased, why)));
         }
 
-        if let Some((first, why)) = job.refused.into_inner().into_iter().min() {
-            return Err(Error::new(first, Refusal::Invalid { why: format!("{why}. All other files were restored") }));
+        if let Some(error) = refusal_of(job.refused.into_inner()) {
+            return Err(error);
         }
 
         let mut restored = job.restored.into_inner();
@@ -264,6 +267,8 @@ struct Job<'a> {
     fs: &'a Fs,
     then: Volume,
     now: Volume,
+    /// The path of the volume.
+    root: PathBuf,
     options: &'a RestoreOptions,
     is_in_place: bool,
     /// The copies of files with several names.
@@ -372,9 +377,11 @@ impl Job<'_> {
 
     /// As [`Job::restore`], for an entry that the caller has not named.
     async fn restore_below(&self, item: Item) -> Result<Option<Dir>> {
-        match Box::pin(self.bypasses_namespace(&item.source, &item.place)).await {
+        let target = Path::new("/").join(item.path.strip_prefix(&self.root).unwrap_or(Path::new("")));
+        match Box::pin(self.bypasses_namespace(&item.source, &item.place, &target)).await {
             Ok(true) => {
-                self.refused.lock().push((item.path, CLOSED_TABLE));
+                let original = self.root.join(item.place.strip_prefix("/").unwrap_or(&item.place));
+                self.refused.lock().push((original, CLOSED_TABLE));
                 Ok(None)
             }
             Err(error) if error.reason() != Reason::Erased => Err(at(&item.path)(error)),
@@ -643,6 +650,29 @@ impl Job<'_> {
         };
         self.now.setattr(cred, ino, rest).await.map(drop)
     }
+}
+
+/// One error for all that was left out, by reason.
+fn refusal_of(mut refused: Vec<(PathBuf, &'static str)>) -> Option<Error> {
+    refused.sort_by(|(one, why), (other, other_why)| (why, one).cmp(&(other_why, other)));
+    let (first, _) = refused.first()?;
+
+    let mut text = String::new();
+    for same in refused.chunk_by(|(_, why), (_, other_why)| why == other_why) {
+        let (path, why) = &same[0];
+        if path != first {
+            text += &format!("{}: ", path.display());
+        }
+        text += &format!("{why}. ");
+
+        let others: Vec<_> = same[1..].iter().take(MAX_NAMED).map(|(path, _)| path.to_string_lossy()).collect();
+        match same.len() - 1 - others.len() {
+            _ if others.is_empty() => {}
+            0 => text += &format!("Likewise {}. ", others.join(", ")),
+            more => text += &format!("Likewise {}, and {more} more. ", others.join(", ")),
+        }
+    }
+    Some(Error::new(first.as_path(), Refusal::Invalid { why: text + "All other files were restored" }))
 }
 
 fn is_topic_settings(item: &Item) -> bool {

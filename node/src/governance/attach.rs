@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weft_core::access::guard::{Edit, Target};
+use weft_core::access::guard::{Edit, Target, tables};
 use weft_core::entry::{Command, Cred};
 use weft_core::governance::audit::Event;
 use weft_core::ids::{Ino, VolumeId};
@@ -87,6 +87,21 @@ impl Request<'_> {
             self.record(Event { path, ..event }).await?;
         }
         self.edit(group, &edit).await
+    }
+
+    pub(super) async fn attach_to_directory(
+        &self,
+        group: &Group,
+        cred: &Cred,
+        path: &str,
+        policy: String,
+    ) -> Result<(), Refusal> {
+        group.cluster_level().require(FeatureLevel::REFERENCES)?;
+        let label = |dir| Op::Label { dir, policy: Some(policy.clone()), attach: true };
+        self.check_role(&label(Ino::ROOT))?;
+
+        let dir = group.read(|view| tables::inode_at(view, self.volume, path)).await??;
+        self.label(group, cred, &label(dir)).await.map(drop)
     }
 
     pub(super) async fn detach(&self, group: &Group, path: String, policy: String) -> Result<(), Refusal> {

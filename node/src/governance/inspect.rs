@@ -144,6 +144,9 @@ impl Request<'_> {
             VolumeAsk::AttachAt { path, policy } => {
                 Box::pin(self.attach_at(group, path, policy)).await.map(|()| GovernAnswer::Done)
             }
+            VolumeAsk::AttachToDirectory { path, policy } => {
+                Box::pin(self.attach_to_directory(group, cred, &path, policy)).await.map(|()| GovernAnswer::Done)
+            }
             VolumeAsk::Tables(search) => {
                 let find = |judge: &mut Judge<'_>| judge.tables(&search);
                 group.read(|view| self.judging(view, cred, find)).await?.map(GovernAnswer::Tables)

@@ -10,7 +10,7 @@ use weft_client::site::{Volume, VolumeState};
 use weft_core::access::guard::tables::{TableLink, TableSearch};
 
 use super::view::volume_root;
-use crate::error::{At, Error, Result, optional, visible};
+use crate::error::{At, Error, Result, optional};
 use crate::path::{canonicalize, is_within};
 
 /// A directory that a policy has been attached to. Paths begin at the root of its volume.
@@ -20,8 +20,6 @@ struct Attached<'a> {
     /// The entry of its name, if it is a table's.
     entry: Option<String>,
     volume: &'a Volume,
-    /// The path of that in the cluster.
-    root: &'a str,
     /// Those of the tables that it has now.
     directories: Vec<String>,
 }
@@ -29,13 +27,13 @@ struct Attached<'a> {
 /// Returns notes.
 pub(crate) async fn cover(fs: &Fs, path: &str, policy: &str) -> Result<Vec<String>> {
     let whole = canonicalize(fs, path).await?;
-    let (root, path) = whole.split_at(volume_root(fs, &whole).await?.len());
+    let path = &whole[volume_root(fs, &whole).await?.len()..];
     let own = fs.locate(&whole).await?.volume;
 
     let tables = fs.client().tables(fs.cred(), own.info(), TableSearch::new(None, path)).await.at(&whole)?;
     let entry = tables.iter().find(|table| table.directory == path).map(TableLink::entry);
     let directories = tables.into_iter().filter(|table| table.is_current).map(|table| table.directory).collect();
-    let attached = Attached { policy, path, entry, volume: own.info(), root, directories };
+    let attached = Attached { policy, path, entry, volume: own.info(), directories };
 
     let mut volumes = fs.client().volumes().await?;
     volumes.retain(|each| {
@@ -104,18 +102,15 @@ impl Attached<'_> {
 
                 // A policy follows its own directory, which spares a later table at the old path. A restored copy is another.
                 let is_same = client.places_in(then, from_ref(&place), now).await? == [Some(dir.clone())];
-                let own = visible(fs.locate(format!("{}{dir}", self.root)).await.map_err(Error::from))?;
-                let covered = match own.filter(|_| is_same) {
-                    Some(_) if !bound.insert(dir) => continue,
-                    Some(own) => {
-                        own.volume.set_policy(own.found.ino, self.policy, true).await.at(dir)?;
-                        format!("{}:{dir}", self.volume.name)
-                    }
-                    None => {
-                        client.attach_at(volume, &place, self.policy).await?;
-                        governed.push(place.clone());
-                        format!("{}:{place}", volume.name)
-                    }
+                let covered = if !is_same {
+                    client.attach_at(volume, &place, self.policy).await?;
+                    governed.push(place.clone());
+                    format!("{}:{place}", volume.name)
+                } else if bound.insert(dir) {
+                    client.attach_to_directory(self.volume, dir, self.policy).await.at(dir)?;
+                    format!("{}:{dir}", self.volume.name)
+                } else {
+                    continue;
                 };
                 notes.push(format!(
                     "the table in {dir} was in {place}, so {covered} has the policy until it is detached there"

@@ -74,6 +74,10 @@ impl Warehouse {
         // A policy stays on its path when the directory there is removed.
         let places = [Some(join(&namespace.dir.path, escaped)), namespace.former_path(name).await?];
         let mut needed = self.attached().await?;
+        let above_target = needed.iter().filter(|(path, _)| to.is_some_and(|to| is_within(to, path)));
+        let mut kept: Vec<String> = above_target.flat_map(|(_, policies)| policies.clone()).collect();
+        kept.extend(present.policies.iter().cloned());
+
         needed.retain(|(path, _)| {
             let holds = is_within(path, &table.path) || to.is_some_and(|to| overlap(path, to));
             !holds && places.iter().flatten().any(|place| overlap(path, place))
@@ -81,7 +85,7 @@ impl Warehouse {
         needed.extend(to.is_none().then(|| (expected.path, inherited.policies.clone())));
 
         let mut needed = needed.iter().flat_map(|(path, policies)| policies.iter().map(move |policy| (path, policy)));
-        let Some((path, policy)) = needed.find(|(_, policy)| !present.policies.contains(policy)) else { return Ok(()) };
+        let Some((path, policy)) = needed.find(|(_, policy)| !kept.contains(policy)) else { return Ok(()) };
         let why = format!(
             "this name is under policy {policy}, by {}{path}, but the table's files are in {}: create it at the \
              name's former location, or have a governor attach the policy to its directory or namespace",

@@ -25,8 +25,8 @@ impl Job<'_> {
     }
 
     /// Whether the copy of a directory would show a table to someone whom its namespace keeps out. `place` is its path
-    /// in the snapshot.
-    pub(super) async fn bypasses_namespace(&self, source: &Attr, place: &Path) -> Result<bool> {
+    /// in the snapshot, and `target` that of the copy in the volume.
+    pub(super) async fn bypasses_namespace(&self, source: &Attr, place: &Path, target: &Path) -> Result<bool> {
         if source.kind != Kind::Directory || !self.may_be_shared(source) {
             return Ok(false);
         }
@@ -35,7 +35,8 @@ impl Job<'_> {
         let Some(namespace) = namespace_of(dir, &self.document(pointer.ino).await?) else { return Ok(false) };
 
         let copy = self.restricted(source.clone()).await?;
-        let gates: Vec<&Path> = Path::new(&namespace).ancestors().take_while(|gate| !place.starts_with(gate)).collect();
+        let is_bypassed = |gate: &&Path| !place.starts_with(gate) && !target.starts_with(gate);
+        let gates: Vec<&Path> = Path::new(&namespace).ancestors().take_while(is_bypassed).collect();
         // From the top, since the caller may be kept out too.
         for gate in gates.into_iter().rev() {
             let gate = gate.to_string_lossy();

@@ -183,6 +183,7 @@ code_enum!(VolumeAsk {
     206 => LoggedModels { dir, path, after },
     207 => Tables(search),
     208 => AttachAt { path, policy },
+    130 => AttachToDirectory { path, policy },
     209 => PlacesIn { epoch, dirs, other, other_epoch },
     172 => Cover { policy, dry_run },
     173 => BindRoot { policy, user, map_version },

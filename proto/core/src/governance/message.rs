@@ -215,6 +215,9 @@ pub enum VolumeAsk {
     /// `Done`. Attaches a policy to a path at which nothing need be. The volume may be deleted. Governors only; needs
     /// feature level 12.
     AttachAt { path: String, policy: String },
+    /// `Done`. As [`Op::Label`](crate::namespace::op::Op::Label), for a governor who may not follow the path. Needs feature
+    /// level 12.
+    AttachToDirectory { path: String, policy: String },
     /// `Tables`; see [`crate::access::guard::Judge::tables`]. The volume may be deleted. Nodes before feature level 12
     /// lack it.
     Tables(TableSearch),

@@ -228,6 +228,18 @@ pub fn places_in(
     split(find())
 }
 
+/// The inode at a path of a volume, whoever may follow it.
+///
+/// # Errors
+/// The store failed. The inner error: the volume or the path is gone.
+pub fn inode_at(view: &dyn View, volume: VolumeId, path: &str) -> Result<Result<Ino, Refusal>, ViewError> {
+    let find = || -> Result<Ino, Fail> {
+        let state = State { layers: seen(view, volume, None)?, volume };
+        Ok(state.find(path)?.ok_or(Refusal::NoEntry)?)
+    };
+    split(find())
+}
+
 /// A volume, now or in a snapshot.
 struct State<'a> {
     layers: Layers<'a>,
