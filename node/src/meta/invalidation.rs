@@ -195,7 +195,7 @@ impl Group {
             // If two holders of a read lease on a directory mutate it at once, both have it locked, and neither could
             // invalidate its entries.
             let shares = |lease: &LeaseInfo| lease::has(view, lease.volume, lease.dir, caller.client) == Ok(true);
-            lease::announce(view, self.id(), entry, |lease| shares(lease) || self.leases().lock().watches(lease))
+            lease::announce(view, self.id(), entry, |lease| self.leases().lock().watches(lease) || shares(lease))
         })
     }
 

@@ -130,6 +130,8 @@ pub const MAX_REMOVAL_ENTRIES: u64 = 32 << 10;
 pub const MAX_READ_LEASES: u32 = 2048;
 /// Maximum sessions that share a read lease. Further clients query the leader each time.
 pub const MAX_READ_LEASE_HOLDERS: usize = 64;
+/// Replaces [`MAX_READ_LEASE_HOLDERS`] from [`crate::level::FeatureLevel::REFERENCES`] on. They are in one record.
+pub const MAX_MANY_READ_LEASE_HOLDERS: usize = 4096;
 /// Maximum leases acquired or released in one entry. A request for more is rejected.
 pub const MAX_LEASES_AT_ONCE: usize = 128;
 /// The lease term in milliseconds. The holder measures it from when it sent the last request whose response confirmed

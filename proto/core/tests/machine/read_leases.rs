@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 use weft_core::entry::{Caller, Command, Cred, Entry};
 use weft_core::ids::{ClientId, Ino, Seq};
+use weft_core::level::FeatureLevel;
 use weft_core::limits::{MAX_LEASES_AT_ONCE, MAX_READ_LEASE_HOLDERS, MAX_READ_LEASES, MAX_TRUNCATE_EXTENTS};
 use weft_core::machine;
 use weft_core::name::XattrName;
@@ -333,6 +334,19 @@ fn holders_per_directory_and_leases_per_session_are_limited() {
     let many = Op::Share { dirs: vec![dir; MAX_LEASES_AT_ONCE + 1] };
     assert!(matches!(reader.once(&mut group, &many), Err(Refusal::TooLarge { .. })));
     group.own(Command::EndSession { client: CLIENT, space: SPACE });
+}
+
+#[test]
+fn hundreds_of_sessions_share_a_read_lease_after_the_upgrade() {
+    let (mut group, mut readers, [dir, ..]) = shared();
+    group.own(Command::RaiseFeatureLevel(FeatureLevel::REFERENCES.0)).reply.unwrap();
+    for nth in 0..500 {
+        let client = ClientId(1000 + nth);
+        group.open(client);
+        let mut other = Reader { client, seq: 0, cache: ReadCache::new(VOLUME, SPACE) };
+        assert_eq!(other.share(&mut group, &[dir]), [dir]);
+    }
+    assert!(matches!(readers[0].once(&mut group, &mkdir(dir, "new")), Err(Refusal::Leased { .. })));
 }
 
 #[test]

@@ -9,6 +9,7 @@
 //! An invalidation carries inode numbers but no names, because a client may hold a lease on a directory that it may not
 //! list.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -172,7 +173,8 @@ impl View for WithoutReadLeases<'_> {
         let found = self.view.get(key)?;
         let Some(record) = found.as_ref().filter(|_| keys::is_lease(key)) else { return Ok(found) };
         let mut lease: Lease = codec::decode(record).map_err(|err| damaged(key, &err))?;
-        lease.holders.retain(|holder| lease.alone || !self.clients.contains(&holder.client));
+        let hidden: BTreeSet<&ClientId> = self.clients.iter().collect();
+        lease.holders.retain(|holder| lease.alone || !hidden.contains(&holder.client));
         Ok(Some(codec::encode(&lease)))
     }
 

@@ -32,8 +32,8 @@ pub use self::read_cache::{PendingMutation, PendingQuery, ReadCache};
 pub(crate) use self::reserve::Reservations;
 pub use self::reserve::{Room, has_reservation};
 pub use self::table::{
-    NO_LEASES_XATTR, conflicting_leases, declines_leases, has, lease_list, leases_in, leases_on, revocation_count,
-    write_leases,
+    NO_LEASES_XATTR, conflicting_leases, declines_leases, has, lease_list, leases_in, leases_on, of_session,
+    revocation_count, write_leases,
 };
 pub(crate) use self::table::{
     add_holder, add_remover, first_leased, first_write_leased, holding, is_for_removal, remove_holder, writes,

@@ -76,6 +76,11 @@ pub fn conflicting_leases(
     dir: Ino,
     requester: Requester,
 ) -> Result<Vec<LeaseInfo>, ViewError> {
+    // Spares a query the decoding of all readers.
+    if !requester.changes && view.get(&keys::write_lease(volume, dir))?.is_none() {
+        return Ok(Vec::new());
+    }
+
     let mut found = leases_on(view, volume, dir)?;
     // A write lease also conflicts with its own holder's requests that bypass the write-back cache.
     found.retain(|lease| !lease.shared || requester.changes && Some(lease.client) != requester.client);
@@ -134,7 +139,10 @@ pub(super) fn put_holding(out: &mut Overlay<'_>, client: ClientId, space: SpaceI
 }
 
 /// The leases of a session.
-pub(super) fn of_session(view: &dyn View, client: ClientId, space: SpaceId) -> Result<Vec<LeaseInfo>, ViewError> {
+///
+/// # Errors
+/// The store failed.
+pub fn of_session(view: &dyn View, client: ClientId, space: SpaceId) -> Result<Vec<LeaseInfo>, ViewError> {
     let mut found = Vec::new();
     records::scan(view, keys::held_leases(space, client), |key, value| {
         let (volume, dir) = keys::held_dir(key).map_err(|err| damaged(key, &err))?;

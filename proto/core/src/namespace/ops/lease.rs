@@ -5,7 +5,8 @@ use crate::ids::{ClientId, Ino};
 use crate::level::FeatureLevel;
 use crate::limits::{
     MAX_LARGE_LEASED_ENTRIES, MAX_LEASE_NUMBERS, MAX_LEASED_ENTRIES, MAX_LEASES, MAX_LEASES_AT_ONCE,
-    MAX_READ_LEASE_HOLDERS, MAX_READ_LEASES, MAX_REMOVAL_ENTRIES, MAX_WRITE_BACK_OPS, MAX_WRITE_LEASES,
+    MAX_MANY_READ_LEASE_HOLDERS, MAX_READ_LEASE_HOLDERS, MAX_READ_LEASES, MAX_REMOVAL_ENTRIES, MAX_WRITE_BACK_OPS,
+    MAX_WRITE_LEASES,
 };
 use crate::machine;
 use crate::namespace::fail::Fail;
@@ -113,12 +114,16 @@ fn requester_of(tx: &Tx<'_>, dirs: &[Ino]) -> Result<ClientId, Refusal> {
 pub(super) fn acquire_read(tx: &mut Tx<'_>, dirs: &[Ino]) -> Result<Outcome, Fail> {
     let client = requester_of(tx, dirs)?;
     let space = tx.head.space;
+    let level = FeatureLevel(machine::feature_level(tx.group)?);
+    let max_holders =
+        if level >= FeatureLevel::REFERENCES { MAX_MANY_READ_LEASE_HOLDERS } else { MAX_READ_LEASE_HOLDERS };
+
     let mut taken = Vec::new();
     for dir in linked_dirs(tx, dirs)? {
         let on = lease::leases_on(&tx.out, tx.volume, dir)?;
         let own = on.iter().find(|lease| lease.client == client);
         if own.is_none_or(|own| !own.shared) {
-            let refused = own.is_none() && (on.iter().any(|lease| !lease.shared) || on.len() >= MAX_READ_LEASE_HOLDERS);
+            let refused = own.is_none() && (on.iter().any(|lease| !lease.shared) || on.len() >= max_holders);
             if refused || lease::holding(&tx.out, client, space)?.shared >= MAX_READ_LEASES {
                 continue;
             }
