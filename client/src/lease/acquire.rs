@@ -38,9 +38,14 @@ impl VolumeLeases {
     /// Reserves more inode numbers and more quota in the background, before they run out.
     pub(super) fn refill(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred) {
         let root = {
-            let inner = self.inner.lock();
-            let short = inner.few_numbers().then(|| inner.local.roots()).into_iter().flatten();
-            let root = inner.local.short_of_room().chain(short).find(|root| !inner.is_ending(*root));
+            let mut inner = self.inner.lock();
+            let mut short: Vec<Ino> = inner.local.short_of_room().collect();
+            short.retain(|root| !inner.has_given_back(*root));
+            if inner.few_numbers() {
+                short.extend(inner.local.roots());
+            }
+
+            let root = short.into_iter().find(|root| !inner.is_ending(*root));
             root.filter(|_| inner.writes.acquiring.is_empty())
         };
 
@@ -274,6 +279,11 @@ impl Inner {
 
         let known = !full && self.reads.are_held(now) && self.reads.seen.qualifies_for_write_lease(dir);
         known && !self.contention.is_backing_off(dir, now) || self.contention.is_worth_leasing(dir, full, now)
+    }
+
+    /// Such a lease reserves room again only for a local mutation: a run of requests at the server would return it each time.
+    pub(super) fn has_given_back(&mut self, root: Ino) -> bool {
+        self.local.budget(root).is_some_and(|budget| budget.is_given_back())
     }
 
     fn few_numbers(&self) -> bool {

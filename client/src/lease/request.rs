@@ -149,7 +149,6 @@ impl VolumeLeases {
                     }
 
                     drop(busy);
-                    self.refill(shared, cred);
                     return Ok(outcome);
                 }
                 Step::Remove(dir) if !refused => match self.remove(shared, cred, op, dir).await? {
@@ -340,6 +339,9 @@ impl Inner {
                         Step::Answer(Ok(outcome))
                     }
                     LocalResult::Refused(refusal) => Step::Answer(Err(refusal)),
+                    LocalResult::Elsewhere if self.is_open(root, now) && self.has_given_back(root) => {
+                        Step::AcquireWrite(root)
+                    }
                     // Only for files: the server accepts mutations of a leased directory only in a write-back batch.
                     LocalResult::Elsewhere if matches!(op, Op::Commit(_) | Op::Truncate { .. }) => {
                         Step::PassThrough(vec![root])

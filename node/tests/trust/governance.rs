@@ -136,6 +136,32 @@ async fn a_quota_is_exact_under_write_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn durable_appends_do_not_reserve_quota_each_time() {
+    let (_machines, nodes, admin, _) = two().await;
+    let (_, writer) = admin.add_user(user("writer", "*")).await.unwrap();
+    admin.create_volume("limited", 1, None).await.unwrap().set_quota(1 << 40, 0).await.unwrap();
+    let client = connect_with(&nodes[0], &writer, true).await.unwrap();
+    let volume = client.volume("limited").await.unwrap();
+    let dir = volume.mkdir(&Cred::root(), Ino::ROOT, name("dir"), 0o777).await.unwrap().ino;
+    let log = volume.create_file(&Cred::root(), dir, name("log"), 0o666, true).await.unwrap().0;
+
+    for _ in 0..50 {
+        log.append(vec![7; 1024].into()).await.unwrap();
+        log.sync().await.unwrap();
+    }
+    let before = client.lease_stats();
+    assert!(before.taken < 10, "{before:?}");
+
+    for nth in 0..20 {
+        write(&volume, dir, &nth.to_string(), 10).await.unwrap();
+    }
+    assert!(client.lease_stats().held >= before.held + 20, "the lease still serves new files");
+    log.close().await.unwrap();
+    client.close().await.unwrap();
+    assert_eq!(admin.volume("limited").await.unwrap().statfs(&Cred::root()).await.unwrap().bytes, 50 * 1024 + 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_write_back_batch_does_not_reach_outside_its_lease() {
     let (_machines, nodes, admin, _) = two().await;
     let (_, intern) = admin.add_user(user("intern", "1000")).await.unwrap();

@@ -55,6 +55,11 @@ impl Budget {
         !self.pledges.is_empty()
     }
 
+    /// Whether nothing has been reserved since [`Budget::give_back`].
+    pub fn is_given_back(&self) -> bool {
+        self.granted.is_none()
+    }
+
     /// Stops using the reservation. Returns whether the group may still hold some of it.
     pub fn give_back(&mut self) -> bool {
         self.left = Room::default();
