@@ -19,7 +19,8 @@ const UPLOAD_PIECE_BYTES: usize = 4 << 20;
 const DOWNLOAD_PIECE_BYTES: u64 = 256 << 10;
 /// Every transfer may have this many, so stalled downloads cannot stop others.
 const PIECES_IN_FLIGHT: usize = 3;
-const MAX_WINDOW_PIECES: usize = 32;
+/// As much as the readahead of a client, and so of S3.
+const MAX_WINDOW_PIECES: usize = 64;
 const READAHEAD_BYTES: usize = 32 << 20;
 
 /// The further pieces that all downloads share.
