@@ -41,8 +41,8 @@ use crate::origins::{Origins, tag_of_batch};
 use crate::read_stream::ReadStream;
 use crate::releases::HeldReleases;
 use crate::servers::{
-    Call, Deletion, GetChunk, Located, MapUpdate, NewVolume, NodeCommand, Piece, PromotionScope, PutChunk, Quota,
-    Recalls, Servers,
+    Call, Deletion, GetChunk, KeepAlive, KeptAlive, Located, MapUpdate, NewVolume, NodeCommand, Piece, PromotionScope,
+    PutChunk, Quota, Recalls, Servers,
 };
 use crate::status::{CatchUp, ChunkHealth, GroupReport, NodeReport};
 use crate::tickets::Tickets;
@@ -610,20 +610,15 @@ impl Servers for Grpc {
         answer(addr, wait, async { sessions.evict(request).await.map_err(explain_old_node) }).await
     }
 
-    async fn keep_alive(
-        &self,
-        addr: &str,
-        call: Call,
-        group: GroupId,
-        not_open: Vec<(VolumeId, Ino)>,
-        named_below: u64,
-    ) -> Result<(Vec<(VolumeId, Ino)>, Bytes), Refusal> {
+    async fn keep_alive(&self, addr: &str, call: Call, group: GroupId, state: KeepAlive) -> Result<KeptAlive, Refusal> {
         let wait = call.wait;
+        let refs = |list: Vec<_>| list.into_iter().map(|(volume, ino)| convert::inode_ref(volume, ino)).collect();
         let request = pb::KeepAliveRequest {
             envelope: Some(envelope(call).to_wire()),
             group: group.0,
-            not_open: not_open.into_iter().map(|(volume, ino)| convert::inode_ref(volume, ino)).collect(),
-            named_below,
+            not_open: refs(state.not_open),
+            open: state.open.map(|(round, inodes)| pb::OpenInodes { round, inodes: refs(inodes) }),
+            named_below: state.named_below,
             process: self.process.get().cloned(),
         };
 
@@ -631,7 +626,7 @@ impl Servers for Grpc {
         self.tickets.lock().note_capability(&reply.capability);
 
         let asked = reply.asked.into_iter().map(convert::parse_inode_ref).collect::<Result<_, _>>()?;
-        Ok((asked, reply.capability))
+        Ok(KeptAlive { asked, round: reply.round, capability: reply.capability })
     }
 
     async fn recalls(

@@ -74,6 +74,7 @@ pub mod health;
 mod identities;
 mod image;
 pub mod inheritance;
+mod keep_alive;
 mod lease;
 pub mod leavers;
 pub mod locate;

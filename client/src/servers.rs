@@ -161,6 +161,26 @@ pub(crate) struct Recalls {
     pub(crate) notices: Vec<(InvalidationId, LeaseInvalidation)>,
 }
 
+/// The state that a keep-alive reports.
+#[derive(Clone, Default)]
+pub(crate) struct KeepAlive {
+    /// The inodes from the previous reply that are not open in this client.
+    pub(crate) not_open: Vec<(VolumeId, Ino)>,
+    /// The round from the previous reply or 0, and then all open inodes. `None` asks for [`KeptAlive::asked`].
+    pub(crate) open: Option<(u64, Vec<(VolumeId, Ino)>)>,
+    /// The session will add no first reference to chunks below this.
+    pub(crate) named_below: u64,
+}
+
+/// The reply to a [`KeepAlive`].
+pub(crate) struct KeptAlive {
+    /// The unlinked inodes to check next.
+    pub(crate) asked: Vec<(VolumeId, Ino)>,
+    /// Unless it is 0, the leader wants all open inodes next.
+    pub(crate) round: u64,
+    pub(crate) capability: Bytes,
+}
+
 /// One attempt at the node with the given address. A transport failure or timeout is [`Refusal::Unknown`].
 #[async_trait::async_trait]
 pub(crate) trait Servers: Send + Sync + 'static {
@@ -311,17 +331,8 @@ pub(crate) trait Servers: Send + Sync + 'static {
     ) -> Result<pb::EvictSessionReply, Refusal> {
         Err(Refusal::Unsupported { what: "ending another client's session".into() })
     }
-    /// Keeps the session alive. `not_open` lists the inodes from the previous reply that are not open in this client.
-    /// The session will add no first reference to chunks below `named_below`. Returns the unlinked inodes to check
-    /// next, and a fresh capability.
-    async fn keep_alive(
-        &self,
-        addr: &str,
-        call: Call,
-        group: GroupId,
-        not_open: Vec<(VolumeId, Ino)>,
-        named_below: u64,
-    ) -> Result<(Vec<(VolumeId, Ino)>, Bytes), Refusal>;
+    /// Keeps the session alive.
+    async fn keep_alive(&self, addr: &str, call: Call, group: GroupId, state: KeepAlive) -> Result<KeptAlive, Refusal>;
     /// Renews the session's leases; `held` lists its write leases. A long poll: it returns when a lease is recalled,
     /// the outstanding invalidations change, or the poll times out.
     async fn recalls(

@@ -1,9 +1,8 @@
-//! Sessions between the client and the metadata group of a space: sequence numbers for exactly-once requests, and
-//! keep-alives.
+//! Sessions between the client and the metadata group of a space, with sequence numbers for exactly-once requests.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use weft_core::entry::Cred;
-use weft_core::ids::{ClientId, GroupId, Ino, Seq, SpaceId, VolumeId};
+use weft_core::ids::{ClientId, GroupId, Seq, SpaceId, VolumeId};
 use weft_core::limits::MAX_WINDOW;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
@@ -26,7 +25,7 @@ use crate::fence::Target;
 use crate::locks::LockLease;
 use crate::meta::Failed;
 use crate::retry::Retry;
-use crate::servers::Call;
+use crate::servers::{Call, KeepAlive};
 
 /// This client's session in one space. An ended session is never resumed; its successor gets a new client id.
 pub(crate) struct Session {
@@ -90,6 +89,10 @@ impl Session {
         self.capability.lock().clone()
     }
 
+    pub(crate) fn set_capability(&self, capability: Bytes) {
+        *self.capability.lock() = capability;
+    }
+
     pub(crate) fn ended(&self) -> bool {
         self.ended.load(Ordering::Acquire)
     }
@@ -142,11 +145,11 @@ impl Session {
         Creating { session: self, ticket }
     }
 
-    fn creations_begun(&self) -> u64 {
+    pub(crate) fn creations_begun(&self) -> u64 {
         self.creations.lock().next
     }
 
-    fn creations_done_up_to(&self, mark: u64) -> bool {
+    pub(crate) fn creations_done_up_to(&self, mark: u64) -> bool {
         self.creations.lock().in_flight.first().is_none_or(|first| *first > mark)
     }
 }
@@ -252,9 +255,9 @@ impl Shared {
                 })
                 .await?;
 
-            *session.capability.lock() = capability;
+            session.set_capability(capability);
             self.sessions.table.lock().insert(space, session.clone());
-            tokio::spawn(keep_alive(Arc::downgrade(self), session.clone(), every));
+            tokio::spawn(crate::keep_alive::run(Arc::downgrade(self), session.clone(), every));
             Ok(session)
         })
     }
@@ -332,11 +335,10 @@ impl Shared {
         // An empty keep-alive. The next periodic one carries the session's actual state.
         let fresh = self.in_session(session, &mut retry, |addr, wait| {
             let call = self.session_call(session, wait);
-            async move { self.servers.keep_alive(&addr, call, session.group, Vec::new(), 0).await }
+            async move { self.servers.keep_alive(&addr, call, session.group, KeepAlive::default()).await }
         });
 
-        let (_, capability) = fresh.await?;
-        *session.capability.lock() = capability;
+        session.set_capability(fresh.await?.capability);
         Ok(())
     }
 
@@ -530,55 +532,5 @@ fn note_session_end(session: &Session, error: &Error) {
             tracing::warn!(client = %session.client, space = %session.space, "the session has ended");
         }
         session.end();
-    }
-}
-
-/// Sends periodic keep-alives. Each carries the chunk watermark, and says which of the unlinked inodes in the previous
-/// reply are not open.
-async fn keep_alive(shared: Weak<Shared>, session: Arc<Session>, every: Duration) {
-    let every = every.clamp(Duration::from_millis(50), Duration::from_secs(30));
-    let mut asked: Vec<(VolumeId, Ino)> = Vec::new();
-    let mut mark = 0;
-    let mut soon = false;
-
-    loop {
-        tokio::time::sleep(if soon { Duration::from_millis(1) } else { every }).await;
-        let Some(shared) = shared.upgrade() else { return };
-        if session.ended() || shared.open().is_err() {
-            return;
-        }
-
-        // A create or open that started before that reply may yet open one of its inodes.
-        let settled = session.creations_done_up_to(mark);
-        let not_open: Vec<(VolumeId, Ino)> = match settled {
-            true => asked.iter().filter(|(volume, ino)| !shared.files.is_open(*volume, *ino)).copied().collect(),
-            false => Vec::new(),
-        };
-        let named_below = shared.named_below(&session);
-
-        let mut retry = Retry::within(&shared.options, every.max(shared.options.attempt));
-        let answered = shared
-            .in_session(&session, &mut retry, |addr, wait| {
-                let call = shared.session_call(&session, wait);
-                let not_open = not_open.clone();
-                let servers = shared.servers.clone();
-                let group = session.group;
-                async move { servers.keep_alive(&addr, call, group, not_open, named_below).await }
-            })
-            .await;
-
-        match answered {
-            Ok((now_asked, capability)) => {
-                *session.capability.lock() = capability;
-                // Report newly listed inodes immediately, but never twice in a row.
-                soon = !soon && now_asked.iter().any(|(volume, ino)| !shared.files.is_open(*volume, *ino));
-                mark = session.creations_begun();
-                asked = now_asked;
-            }
-            Err(Failed { error, .. }) => {
-                soon = false;
-                tracing::debug!(space = %session.space, %error, "session keep-alive failed");
-            }
-        }
     }
 }

@@ -105,6 +105,7 @@ const CASES: &[Case] = &[
     drill_case(Bug::KeptTooLate, "lazy-mirror", 5),
     drill_case(Bug::CreationCancelled, "slow-disks", 5),
     drill_case(Bug::RecordsTrusted, "corrupt-records", 5),
+    drill_case(Bug::ReviewSkipped, "lost-rights", 5),
     drill_case(Bug::VotersCrowded, "lose-host", 5),
     drill_case(Bug::StaleReplicaRevived, "lose-quorum", 20),
     drill_case(Bug::RevertIgnored, "revert-node", 10),

@@ -128,6 +128,12 @@ fn a_bad_disk_is_reported_and_returns() {
 }
 
 #[test]
+fn a_cache_lasts_as_long_as_the_right_to_read() {
+    let (ok, said) = weft_sim(&["run", "--seeds", "2", "--from", &first_seed(), "--drill", "lost-rights"]);
+    assert!(ok && count(&said, "reads") > 0, "{said}");
+}
+
+#[test]
 fn a_leader_whose_disk_hangs_steps_down() {
     let (ok, said) = weft_sim(&["run", "--seeds", "1", "--from", "7", "--drill", "bad-disk"]);
     assert!(ok && count(&said, "slow_disks") == 1, "{said}");

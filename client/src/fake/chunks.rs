@@ -20,8 +20,8 @@ use super::{Fake, State};
 use crate::findings::{ClockReport, Findings};
 use crate::releases::HeldReleases;
 use crate::servers::{
-    Call, GetChunk, Located, MapUpdate, NewVolume, NodeCommand, Piece, PromotionScope, PutChunk, Quota, Recalls,
-    Servers,
+    Call, GetChunk, KeepAlive, KeptAlive, Located, MapUpdate, NewVolume, NodeCommand, Piece, PromotionScope, PutChunk,
+    Quota, Recalls, Servers,
 };
 use crate::status::NodeReport;
 
@@ -203,18 +203,11 @@ impl Servers for Fake {
         self.session(addr, call, false)
     }
 
-    async fn keep_alive(
-        &self,
-        addr: &str,
-        _call: Call,
-        group: GroupId,
-        not_open: Vec<(VolumeId, Ino)>,
-        _named_below: u64,
-    ) -> Result<(Vec<(VolumeId, Ino)>, Bytes), Refusal> {
+    async fn keep_alive(&self, addr: &str, _call: Call, group: GroupId, sent: KeepAlive) -> Result<KeptAlive, Refusal> {
         let mut state = self.state.lock();
         state.arrive(addr, group)?;
-        state.not_open.extend(not_open);
-        Ok((state.ask.clone(), state.current_capability()))
+        state.not_open.extend(sent.not_open);
+        Ok(KeptAlive { asked: state.ask.clone(), round: 0, capability: state.current_capability() })
     }
 
     async fn recalls(

@@ -26,6 +26,18 @@ impl FileTable {
         self.states.lock().get(&(volume, LIVE, ino)).is_some_and(|state| state.strong_count() > 0)
     }
 
+    /// The inodes for which [`FileTable::is_open`] holds.
+    pub(crate) fn open_inodes(&self) -> Vec<(VolumeId, Ino)> {
+        let states = self.states.lock();
+        let open = states.iter().filter(|((_, epoch, _), state)| *epoch == LIVE && state.strong_count() > 0);
+        open.map(|((volume, _, ino), _)| (*volume, *ino)).collect()
+    }
+
+    /// At least the number of open inodes.
+    pub(crate) fn len(&self) -> usize {
+        self.states.lock().len()
+    }
+
     /// The inode's state, if it is open in a live session.
     pub(crate) fn find(&self, volume: VolumeId, ino: Ino) -> Option<Arc<FileState>> {
         let state = self.states.lock().get(&(volume, LIVE, ino)).and_then(Weak::upgrade);

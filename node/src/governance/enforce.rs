@@ -364,7 +364,7 @@ impl Request<'_> {
 
     /// A volume of a tenant with a quota grows only while its own quota is within its share. Changes under a write lease
     /// would escape a limit on operations.
-    fn check_tenant(&self, view: &dyn View, op: &Op) -> Result<Result<(), Refusal>, ViewError> {
+    pub(super) fn check_tenant(&self, view: &dyn View, op: &Op) -> Result<Result<(), Refusal>, ViewError> {
         let is_lease = match op {
             Op::Lease { .. } | Op::Reserve { .. } => op.grows(),
             _ => matches!(op, Op::LeaseForRemoval { .. }),

@@ -30,6 +30,7 @@ mod pins;
 mod products;
 mod report;
 mod resend;
+mod review;
 mod run_inputs;
 mod snapshot_caches;
 mod spool;
@@ -54,6 +55,7 @@ pub(crate) use gate::{Resource, Turn};
 pub(crate) use inherit::restrict;
 pub(crate) use liveness::Liveness;
 pub(crate) use report::ask_as_node;
+pub(crate) use review::Basis;
 pub(crate) use spool::Spool;
 pub(crate) use task::run;
 

@@ -643,7 +643,8 @@ impl Group {
     pub(crate) async fn follow(&self) -> String {
         let ended = self.consensus.watch_leading(|leading| {
             tracing::info!(group = %self.id, leading, "leadership");
-            self.sessions.lock().lead(leading.then(Instant::now));
+            let nonce = self.clock.now().millis().cast_unsigned().wrapping_mul(1 << 20);
+            self.sessions.lock().lead(leading.then(Instant::now), nonce);
             self.leases.lock().lead(leading.then(Instant::now));
             self.lockers.lock().lead(leading.then(Instant::now));
             self.locks.lock().lead();

@@ -18,6 +18,7 @@ use weft_core::limits::LEASE_MS;
 use weft_core::namespace::lease::LeaseInfo;
 
 use super::sessions::{InodeKey, SessionKey};
+use crate::governance::Basis;
 use crate::metrics::LeaseMetrics;
 
 /// A recalled lease can be revoked after its holder has been silent for this long: the lease term plus 10% for clock
@@ -110,6 +111,7 @@ struct Holder {
     revoking: BTreeSet<InodeKey>,
     /// An administrator is ending the session, so it is not renewed.
     is_fenced: bool,
+    basis: Option<Basis>,
     notify: Arc<Notify>,
     revoke_lock: Arc<Mutex<()>>,
 }
@@ -186,6 +188,11 @@ impl LeaseTable {
     /// Whether [`LeaseTable::fence`] was called in this term.
     pub(crate) fn is_fenced(&self, key: SessionKey) -> bool {
         self.holders.get(&key).is_some_and(|holder| holder.is_fenced)
+    }
+
+    /// What the leases of a session were decided on, if that is known.
+    pub(crate) fn basis(&mut self, key: SessionKey) -> &mut Option<Basis> {
+        &mut self.holders.entry(key).or_default().basis
     }
 
     /// The recalled leases of a session.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use tokio::time::Instant;
 use weft_core::entry::Command;
-use weft_core::ids::{Ino, VolumeId};
+use weft_core::ids::{Ino, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::{STEP_ORPHANS, STEP_RECORDS};
 use weft_core::machine;
@@ -17,10 +17,12 @@ use weft_core::namespace::names;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
+use weft_core::view::{View, ViewError};
 
 use super::disk_space;
 use super::group::Group;
 use super::groups::Groups;
+use super::sessions::InodeKey;
 
 /// Interval at which records are made durable. It bounds log replay after a crash.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(2);
@@ -100,11 +102,12 @@ async fn run_pass(group: &Arc<Group>, has_room: bool) -> Result<(), Refusal> {
     let (pending, (sessions, mut ended)) = group.read_local(|view| {
         Ok((machine::pending_behind(view, after, MAX_INODES_PER_PASS)?, group.machine().sessions(view)?))
     })?;
+    let orphans = group.read_local(|view| with_spaces(view, &pending.orphans))?;
     let due = {
         let mut table = group.sessions().lock();
         let now = Instant::now();
         table.rotate_pages(now, &pending.orphans, pending.orphans.len() < MAX_INODES_PER_PASS);
-        table.due(now, &sessions, &pending.orphans)
+        table.due(now, &sessions, &orphans)
     };
     group.leases().lock().retain(&sessions);
     group.lockers().lock().retain(&sessions);
@@ -127,6 +130,15 @@ async fn run_pass(group: &Arc<Group>, has_room: bool) -> Result<(), Refusal> {
     let cuts = pending.cuts.into_iter().map(|(volume, ino)| Step::FinishCut { volume, ino });
     run_concurrently(group, cuts, CONCURRENCY).await?;
     run_concurrently(group, batch_orphans(due.reap), CONCURRENCY / STEP_ORPHANS).await
+}
+
+/// Leaves out the orphans of a volume that is gone.
+fn with_spaces(view: &dyn View, orphans: &[InodeKey]) -> Result<Vec<(InodeKey, SpaceId)>, ViewError> {
+    if orphans.is_empty() {
+        return Ok(Vec::new());
+    }
+    let spaces: BTreeMap<VolumeId, SpaceId> = machine::volume_list(view)?.into_iter().collect();
+    Ok(orphans.iter().filter_map(|inode| Some((*inode, *spaces.get(&inode.0)?))).collect())
 }
 
 async fn run_concurrently(group: &Group, steps: impl Iterator<Item = Step>, limit: usize) -> Result<(), Refusal> {

@@ -66,6 +66,7 @@ pub use raft::codec::fuzzing as raft_fuzzing;
 pub use raft_service::RaftService;
 pub use service::MetaService;
 pub(crate) use session_admin::SessionService;
+pub(crate) use sessions::SessionKey;
 
 #[cfg(test)]
 mod tests;

@@ -49,20 +49,6 @@ impl Group {
         }
     }
 
-    /// Recalls all leases in guarded spaces, so that their holders' requests are decided by the present rules.
-    ///
-    /// # Errors
-    /// As [`Group::recall_dir`].
-    pub(crate) async fn recall_guarded(&self, deadline: Instant) -> Result<(), Refusal> {
-        let mut guarded = BTreeSet::new();
-        for (volume, space) in self.read(weft_core::machine::volume_list).await? {
-            if self.read_local(|view| weft_core::namespace::labels::Guard::exists(view, space))? {
-                guarded.insert(volume);
-            }
-        }
-        self.recall_volumes(&guarded, deadline).await.map(drop)
-    }
-
     /// When this node became the leader; `None` unless it has taken up that work.
     pub(crate) fn leading_since(&self) -> Option<Instant> {
         self.leases().lock().since
@@ -165,22 +151,19 @@ impl Group {
             let _ = self.leases().lock().recall(key(lease), (lease.volume, lease.dir), Instant::now());
         }
         let dirs: BTreeSet<InodeKey> = leases.iter().map(|lease| (lease.volume, lease.dir)).collect();
-        for (volume, dir) in dirs {
+        for &(volume, dir) in &dirs {
             self.recall_dir(volume, dir, asker, deadline).await?;
         }
         // Clear the recalls of leases that were released before the loop above reached them. If the holder has a lease
         // there again, any recall of it belongs to another request.
-        let over = self.read_local(|view| {
-            let mut over = Vec::new();
-            for lease in leases {
-                if !lease::has(view, lease.volume, lease.dir, lease.client)? {
-                    over.push(lease);
-                }
-            }
-            Ok(over)
-        })?;
+        let mut held = BTreeSet::new();
+        for (volume, dir) in dirs {
+            let holders = self.read_local(|view| lease::leases_on(view, volume, dir))?;
+            held.extend(holders.into_iter().map(|lease| (volume, dir, lease.client)));
+        }
+        let over = leases.iter().filter(|lease| !held.contains(&(lease.volume, lease.dir, lease.client)));
         let mut table = self.leases().lock();
-        over.into_iter().for_each(|lease| table.gone(key(lease), (lease.volume, lease.dir)));
+        over.for_each(|lease| table.gone(key(lease), (lease.volume, lease.dir)));
         Ok(())
     }
 

@@ -272,6 +272,8 @@ impl MetaService {
         let mut is_guarded_batch = false;
         let mut removals = guard::Removals::default();
         let mut _turn = None;
+        let lease_request = request.as_ref().filter(|_| parsed.op.asks_for_leases());
+        let basis = lease_request.map(|request| Box::new(request.basis(Some(&caller.cred))));
         if let Some(request) = &request {
             _turn = request.turn_for(&parsed.op).await?;
             let decided = with_timeout(limit, request.check_held(&group, &caller, &parsed.op)).await?;
@@ -314,6 +316,9 @@ impl MetaService {
             Op::Lease { .. } | Op::Reserve { .. } | Op::Share { .. } | Op::LeaseForRemoval { .. } => {
                 Box::pin(group.expire_overdue(key, Instant::now() + limit)).await?;
                 renew_session(&group, group.leases(), key, caller.cred.principal)?;
+                if let Some(basis) = &basis {
+                    with_timeout(limit, Box::pin(group.begin_basis(key, basis))).await?;
+                }
                 group.before_leases(key, parsed.volume, &mut parsed.op, Instant::now() + limit).await?;
             }
             Op::Lock { .. } => renew_session(&group, group.lockers(), key, caller.cred.principal)?,
@@ -341,6 +346,9 @@ impl MetaService {
         let fence_version = if is_fenced { fence_version } else { 0 };
         let mut outcome = group.propose_fenced(Some(caller), command, fence_version, limit).await;
         note(&outcome);
+        if let Some(basis) = basis {
+            group.join_basis(key, *basis);
+        }
         if let Some(request) = &request {
             request.note_removed(&group, removals);
             request.recall_moved(&group, moved);
@@ -479,8 +487,9 @@ impl MetaService {
 
     /// The long poll that renews a session's leases. Replies with the leases that it has lost and those that are
     /// recalled, as soon as there are any.
-    async fn listen(&self, wire: pb::RecallsRequest) -> Result<pb::RecallsReply, Refusal> {
+    async fn listen(&self, who: Who, wire: pb::RecallsRequest) -> Result<pb::RecallsReply, Refusal> {
         let came = Instant::now();
+        let request = self.request(&who, &wire.envelope, 0);
         let envelope = convert::parse_envelope(wire.envelope)?;
         require_session(&envelope)?;
         let group = self.group(GroupId(wire.group))?;
@@ -522,6 +531,9 @@ impl MetaService {
         // Keep no state for sessions or volumes that do not exist.
         if watching.dirs.is_empty() || group.read_local(|view| lease::may_watch(view, watching.volume, key.1))? {
             group.leases().lock().watch(key, watching.volume, watching.dirs);
+        }
+        if let Some(request) = request {
+            request.review_leases(&group, key, &envelope.cred)?;
         }
         // A new leader does not know the recalls of a fence.
         for &(volume, dir) in &own {
@@ -659,16 +671,24 @@ impl MetaService {
             group.read(|view| machine::session_of(view, key.0, key.1, envelope.cred.principal)),
         )
         .await??;
-        let not_open: Vec<_> = wire.not_open.iter().map(|at| (VolumeId(at.volume), Ino(at.ino))).collect();
-        let asked = {
+
+        let keys = |list: &[pb::InodeRef]| Vec::from_iter(list.iter().map(|at| (VolumeId(at.volume), Ino(at.ino))));
+        let mut reply = pb::KeepAliveReply::default();
+        {
             let mut sessions = group.sessions().lock();
             sessions.identify(key, identity);
             sessions.named_below(key, wire.named_below);
-            sessions.keep_alive(key, Instant::now(), &not_open)
-        };
-        let asked = asked.into_iter().map(|(volume, ino)| pb::InodeRef { volume: volume.0, ino: ino.0 }).collect();
-        let capability = self.capability(&who, &group, &envelope)?;
-        Ok(pb::KeepAliveReply { asked, capability })
+            sessions.keep_alive(key, Instant::now(), &keys(&wire.not_open));
+            match wire.open {
+                Some(open) => reply.round = sessions.note_open(key, open.round, &keys(&open.inodes)).unwrap_or(0),
+                None => reply
+                    .asked
+                    .extend(sessions.ask(key).into_iter().map(|(volume, ino)| convert::inode_ref(volume, ino))),
+            }
+        }
+
+        reply.capability = self.capability(&who, &group, &envelope)?;
+        Ok(reply)
     }
 }
 
@@ -821,7 +841,7 @@ impl Meta for MetaService {
     }
 
     async fn recalls(&self, request: Request<pb::RecallsRequest>) -> Result<Response<pb::RecallsReply>, Status> {
-        answer(admitted(request, |wire| &mut wire.envelope, |_, wire| self.listen(wire)).await)
+        answer(admitted(request, |wire| &mut wire.envelope, |who, wire| self.listen(who, wire)).await)
     }
 
     async fn limit(&self, request: Request<pb::LimitRequest>) -> Result<Response<pb::LimitReply>, Status> {

@@ -2,8 +2,12 @@
 //!
 //! None of it survives a leader change. Before it reaps an inode, a new leader waits until every session in the records
 //! has sent a keep-alive or lapsed. The table takes the time as an argument and has no side effects.
+//!
+//! The orphans that a pass finds first belong to a new *round*. A session answers for all of them at once, by listing the
+//! inodes that it has open. An older client, or one with very many, is asked about each orphan.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -34,21 +38,64 @@ pub(crate) struct SessionTable {
     sessions: BTreeMap<SessionKey, Session>,
     /// The leader's own sessions. They hold nothing open and never expire.
     own: BTreeSet<SessionKey>,
-    orphans: BTreeSet<InodeKey>,
+    orphans: BTreeMap<InodeKey, Orphan>,
+    /// The rounds of this leadership. They begin at an arbitrary number, so no answer to another leader counts.
+    rounds: Range<u64>,
+    /// The last round with an orphan in each space.
+    latest: BTreeMap<SpaceId, u64>,
     /// The current page of orphans starts after this inode.
     after: Option<InodeKey>,
     /// When the current page was started.
     turn: Option<Instant>,
 }
 
+#[derive(Clone, Copy)]
+struct Orphan {
+    space: SpaceId,
+    round: u64,
+}
+
 #[derive(Default)]
 struct Session {
     seen: Option<Instant>,
     identity: Identity,
+    /// Of the orphans up to this round, it holds only `open`.
+    answered: u64,
+    open: BTreeSet<InodeKey>,
     asked: BTreeSet<InodeKey>,
     not_open: BTreeSet<InodeKey>,
     /// The session's watermark: it will create no first reference to a chunk with a lower counter.
     named_below: u64,
+}
+
+/// The live sessions of a space.
+struct Holders<'a> {
+    /// The lowest round that those with only lists of open inodes have answered.
+    answered: u64,
+    open: BTreeSet<InodeKey>,
+    others: Vec<&'a Session>,
+}
+
+impl<'a> Holders<'a> {
+    fn new() -> Holders<'a> {
+        Holders { answered: u64::MAX, open: BTreeSet::new(), others: Vec::new() }
+    }
+
+    fn add(&mut self, session: &'a Session) {
+        if session.not_open.is_empty() {
+            self.answered = self.answered.min(session.answered);
+            self.open.extend(&session.open);
+        } else {
+            self.others.push(session);
+        }
+    }
+
+    fn have_closed(&self, inode: &InodeKey, round: u64) -> bool {
+        let has_closed = |session: &&Session| {
+            session.not_open.contains(inode) || round <= session.answered && !session.open.contains(inode)
+        };
+        round <= self.answered && !self.open.contains(inode) && self.others.iter().all(has_closed)
+    }
 }
 
 /// The actions that are due.
@@ -61,9 +108,11 @@ pub(crate) struct Due {
 }
 
 impl SessionTable {
-    /// Resets the table: this replica is the leader from `now`, or no longer if `None`.
-    pub(crate) fn lead(&mut self, now: Option<Instant>) {
-        *self = SessionTable { since: now, ..SessionTable::default() };
+    /// Resets the table: this replica is the leader from `now`, or no longer if `None`. `nonce` must be far from
+    /// those of earlier leaders.
+    pub(crate) fn lead(&mut self, now: Option<Instant>, nonce: u64) {
+        let first = nonce / 2 + 1;
+        *self = SessionTable { since: now, rounds: first..first, ..SessionTable::default() };
     }
 
     /// Records activity of a session.
@@ -116,22 +165,39 @@ impl SessionTable {
         }
     }
 
-    /// Handles a keep-alive, which lists the queried inodes that the client does not have open. Returns the inodes to
-    /// ask about next.
-    pub(crate) fn keep_alive(&mut self, key: SessionKey, now: Instant, not_open: &[InodeKey]) -> Vec<InodeKey> {
+    /// Handles a keep-alive, which lists the queried inodes that the client does not have open.
+    pub(crate) fn keep_alive(&mut self, key: SessionKey, now: Instant, not_open: &[InodeKey]) {
         if self.since.is_none() {
-            return Vec::new();
+            return;
         }
         let session = self.sessions.entry(key).or_default();
         session.seen = Some(now);
         for inode in not_open {
             // Ignore unsolicited reports: they may predate the unlink.
-            if session.asked.contains(inode) && self.orphans.contains(inode) {
+            if session.asked.contains(inode) && self.orphans.contains_key(inode) {
                 session.not_open.insert(*inode);
             }
         }
-        session.asked = self.orphans.difference(&session.not_open).take(MAX_ASKED).copied().collect();
+    }
+
+    /// The inodes to ask a session about next.
+    pub(crate) fn ask(&mut self, key: SessionKey) -> Vec<InodeKey> {
+        let Some(session) = self.sessions.get_mut(&key) else { return Vec::new() };
+        let own = self.orphans.iter().filter(|(_, orphan)| orphan.space == key.1).map(|(inode, _)| *inode);
+        session.asked = own.filter(|inode| !session.not_open.contains(inode)).take(MAX_ASKED).collect();
         session.asked.iter().copied().collect()
+    }
+
+    /// Records the inodes that a session had open after it was told a round. Returns the round to tell it next, if any.
+    pub(crate) fn note_open(&mut self, key: SessionKey, round: u64, open: &[InodeKey]) -> Option<u64> {
+        let session = self.sessions.get_mut(&key)?;
+        if self.rounds.contains(&round) {
+            session.answered = round;
+            session.open = open.iter().filter(|inode| self.orphans.contains_key(inode)).copied().collect();
+        }
+
+        let latest = *self.latest.get(&key.1)?;
+        (session.answered < latest || !session.open.is_empty()).then_some(latest)
     }
 
     /// The orphan after which the next pass starts.
@@ -151,35 +217,51 @@ impl SessionTable {
     }
 
     /// Reconciles the table with the sessions and orphans in the records, and returns what is due.
-    pub(crate) fn due(&mut self, now: Instant, sessions: &[SessionKey], orphans: &[InodeKey]) -> Due {
+    pub(crate) fn due(&mut self, now: Instant, sessions: &[SessionKey], orphans: &[(InodeKey, SpaceId)]) -> Due {
         let Some(since) = self.since else { return Due::default() };
-        self.orphans = orphans.iter().copied().collect();
+        self.begin_round(orphans);
+
         self.own.retain(|key| sessions.contains(key));
         let open: BTreeSet<SessionKey> = sessions.iter().filter(|key| !self.own.contains(key)).copied().collect();
         self.sessions.retain(|key, _| open.contains(key) || self.own.contains(key));
-        let mut due = Due::default();
-        let mut holders: Vec<Option<&BTreeSet<InodeKey>>> = Vec::new();
         for key in &open {
             let session = self.sessions.entry(*key).or_default();
-            session.not_open.retain(|inode| self.orphans.contains(inode));
+            session.not_open.retain(|inode| self.orphans.contains_key(inode));
         }
-        for key in &open {
-            let session = self.sessions.get(key);
-            let silent = now.saturating_duration_since(session.and_then(|session| session.seen).unwrap_or(since));
+
+        let mut due = Due::default();
+        let mut holders: BTreeMap<SpaceId, Holders<'_>> = BTreeMap::new();
+        for (key, session) in self.sessions.iter().filter(|(key, _)| open.contains(key)) {
+            let silent = now.saturating_duration_since(session.seen.unwrap_or(since));
             if silent >= SESSION_TIMEOUT {
                 due.end.push(*key);
             }
             if silent < LAPSE {
-                holders.push(session.map(|session| &session.not_open));
+                holders.entry(key.1).or_insert_with(Holders::new).add(session);
             }
         }
-        due.reap = self
-            .orphans
-            .iter()
-            .filter(|inode| holders.iter().all(|not_open| not_open.is_some_and(|not_open| not_open.contains(inode))))
-            .copied()
-            .collect();
+
+        for (inode, orphan) in &self.orphans {
+            if holders.get(&orphan.space).is_none_or(|holders| holders.have_closed(inode, orphan.round)) {
+                due.reap.push(*inode);
+            }
+        }
         due
+    }
+
+    fn begin_round(&mut self, found: &[(InodeKey, SpaceId)]) {
+        let round = self.rounds.end;
+        self.rounds.end += 1;
+
+        let known = std::mem::take(&mut self.orphans);
+        self.latest.clear();
+        for &(inode, space) in found {
+            let orphan = known.get(&inode).copied().unwrap_or(Orphan { space, round });
+            self.orphans.insert(inode, orphan);
+
+            let latest = self.latest.entry(space).or_default();
+            *latest = orphan.round.max(*latest);
+        }
     }
 }
 
@@ -190,6 +272,14 @@ mod tests {
     const A: SessionKey = (ClientId(1), SpaceId(1));
     const B: SessionKey = (ClientId(2), SpaceId(1));
     const FILE: InodeKey = (VolumeId(1), Ino(7));
+    const ORPHAN: (InodeKey, SpaceId) = (FILE, SpaceId(1));
+
+    impl SessionTable {
+        fn exchange(&mut self, key: SessionKey, now: Instant, not_open: &[InodeKey]) -> Vec<InodeKey> {
+            self.keep_alive(key, now, not_open);
+            self.ask(key)
+        }
+    }
 
     fn after(start: Instant, secs: u64) -> Instant {
         start + Duration::from_secs(secs)
@@ -199,26 +289,65 @@ mod tests {
     fn an_orphan_is_reaped_when_every_session_reports_it_closed() {
         let start = Instant::now();
         let mut table = SessionTable::default();
-        table.lead(Some(start));
-        assert_eq!(table.keep_alive(A, start, &[]), []);
-        assert_eq!(table.due(start, &[A, B], &[FILE]), Due::default());
-        assert_eq!(table.keep_alive(A, after(start, 1), &[FILE]), [FILE], "an unsolicited report is ignored");
-        assert_eq!(table.keep_alive(B, after(start, 1), &[]), [FILE]);
-        assert_eq!(table.keep_alive(A, after(start, 2), &[FILE]), []);
-        assert_eq!(table.due(after(start, 2), &[A, B], &[FILE]), Due::default(), "B holds it");
-        assert_eq!(table.keep_alive(B, after(start, 3), &[]), [FILE], "and is asked again");
-        assert_eq!(table.keep_alive(B, after(start, 4), &[FILE]), []);
-        assert_eq!(table.due(after(start, 4), &[A, B], &[FILE]).reap, [FILE]);
+        table.lead(Some(start), 0);
+        assert_eq!(table.exchange(A, start, &[]), []);
+        assert_eq!(table.due(start, &[A, B], &[ORPHAN]), Due::default());
+        assert_eq!(table.exchange(A, after(start, 1), &[FILE]), [FILE], "an unsolicited report is ignored");
+        assert_eq!(table.exchange(B, after(start, 1), &[]), [FILE]);
+        assert_eq!(table.exchange(A, after(start, 2), &[FILE]), []);
+        assert_eq!(table.due(after(start, 2), &[A, B], &[ORPHAN]), Due::default(), "B holds it");
+        assert_eq!(table.exchange(B, after(start, 3), &[]), [FILE], "and is asked again");
+        assert_eq!(table.exchange(B, after(start, 4), &[FILE]), []);
+        assert_eq!(table.due(after(start, 4), &[A, B], &[ORPHAN]).reap, [FILE]);
         assert_eq!(table.due(after(start, 5), &[A, B], &[]), Due::default());
+    }
+
+    #[test]
+    fn one_list_of_open_inodes_answers_for_all_earlier_orphans() {
+        let now = Instant::now();
+        let mut table = SessionTable::default();
+        table.lead(Some(now), 100);
+        let [closed, later] = [8, 9].map(|ino| ((VolumeId(1), Ino(ino)), SpaceId(1)));
+        assert_eq!(table.due(now, &[A, B], &[ORPHAN, closed]).reap, []);
+
+        let round = table.note_open(A, 0, &[]).expect("a round");
+        assert_eq!(table.due(now, &[A, B], &[ORPHAN, closed, later]).reap, []);
+        assert_eq!(table.note_open(A, round, &[FILE]), Some(round + 1));
+        for foreign in [round - 1, round + 5] {
+            table.note_open(B, foreign, &[]);
+        }
+        assert_eq!(table.due(now, &[A, B], &[ORPHAN, closed, later]).reap, [], "B has answered another leader");
+
+        // An older client.
+        let asked = table.ask(B);
+        table.keep_alive(B, now, &asked);
+        assert_eq!(table.due(now, &[A, B], &[ORPHAN, closed, later]).reap, [closed.0]);
+
+        assert_eq!(table.note_open(A, round + 1, &[FILE]), Some(round + 1), "it is asked until it closes the file");
+        assert_eq!(table.due(now, &[A, B], &[ORPHAN, later]).reap, [later.0]);
+        assert_eq!(table.note_open(A, round + 1, &[]), None);
+        assert_eq!(table.due(now, &[A, B], &[ORPHAN]).reap, [FILE]);
+    }
+
+    #[test]
+    fn a_session_of_another_space_is_neither_asked_nor_awaited() {
+        let now = Instant::now();
+        let other = (ClientId(3), SpaceId(2));
+        let mut table = SessionTable::default();
+        table.lead(Some(now), 0);
+
+        assert_eq!(table.due(now, &[other], &[ORPHAN]).reap, [FILE]);
+        assert_eq!(table.ask(other), []);
+        assert_eq!(table.note_open(other, 0, &[]), None);
     }
 
     #[test]
     fn a_new_leader_waits_for_unheard_sessions_to_lapse() {
         let start = Instant::now();
         let mut table = SessionTable::default();
-        table.lead(Some(start));
-        assert_eq!(table.due(after(start, 59), &[A], &[FILE]), Due::default());
-        assert_eq!(table.due(after(start, 60), &[A], &[FILE]).reap, [FILE], "A lapsed");
+        table.lead(Some(start), 0);
+        assert_eq!(table.due(after(start, 59), &[A], &[ORPHAN]), Due::default());
+        assert_eq!(table.due(after(start, 60), &[A], &[ORPHAN]).reap, [FILE], "A lapsed");
         assert_eq!(table.due(after(start, 3599), &[A], &[]), Due::default());
         assert_eq!(table.due(after(start, 3600), &[A], &[]).end, [A]);
         table.seen(A, after(start, 3600));
@@ -229,16 +358,16 @@ mod tests {
     fn the_leaders_own_session_holds_no_orphans_and_never_expires() {
         let start = Instant::now();
         let mut table = SessionTable::default();
-        table.lead(Some(start));
-        assert_eq!(table.due(start, &[A], &[FILE]), Due::default());
+        table.lead(Some(start), 0);
+        assert_eq!(table.due(start, &[A], &[ORPHAN]), Due::default());
         table.own(A);
-        assert_eq!(table.due(start, &[A], &[FILE]).reap, [FILE]);
+        assert_eq!(table.due(start, &[A], &[ORPHAN]).reap, [FILE]);
         assert_eq!(table.due(after(start, 10_000), &[A], &[]), Due::default());
-        table.lead(None);
+        table.lead(None, 0);
         table.own(A);
-        table.lead(Some(after(start, 20_000)));
+        table.lead(Some(after(start, 20_000)), 0);
         assert_eq!(
-            table.due(after(start, 20_000), &[A], &[FILE]),
+            table.due(after(start, 20_000), &[A], &[ORPHAN]),
             Due::default(),
             "ownership is reset with leadership"
         );
@@ -248,17 +377,17 @@ mod tests {
     fn a_follower_takes_no_action() {
         let start = Instant::now();
         let mut table = SessionTable::default();
-        table.lead(Some(start));
-        table.lead(None);
-        assert_eq!(table.due(after(start, 10_000), &[A], &[FILE]), Due::default());
-        assert_eq!(table.keep_alive(A, start, &[FILE]), []);
+        table.lead(Some(start), 0);
+        table.lead(None, 0);
+        assert_eq!(table.due(after(start, 10_000), &[A], &[ORPHAN]), Due::default());
+        assert_eq!(table.exchange(A, start, &[FILE]), []);
     }
 
     #[test]
     fn long_open_orphans_do_not_starve_the_others() {
         let start = Instant::now();
         let mut table = SessionTable::default();
-        table.lead(Some(start));
+        table.lead(Some(start), 0);
         let pages = [1, 2].map(|volume| [(VolumeId(volume), Ino(7))]);
         let mut check = |secs, found: &[InodeKey], all| {
             table.rotate_pages(after(start, secs), found, all);
@@ -278,7 +407,7 @@ mod tests {
     fn without_sessions_an_orphan_is_reaped_at_once() {
         let start = Instant::now();
         let mut table = SessionTable::default();
-        table.lead(Some(start));
-        assert_eq!(table.due(start, &[], &[FILE]).reap, [FILE]);
+        table.lead(Some(start), 0);
+        assert_eq!(table.due(start, &[], &[ORPHAN]).reap, [FILE]);
     }
 }

@@ -151,6 +151,8 @@ variants! {
     ManifestTrusted = "manifest-trusted",
     /// Records that a start has not verified are never verified.
     RecordsTrusted = "records-trusted",
+    /// Leases are renewed without being decided by the changed rules.
+    ReviewSkipped = "review-skipped",
 }
 
 #[cfg(not(feature = "broken"))]

@@ -8,6 +8,7 @@ mod clocks;
 mod hosts;
 mod lazy;
 mod ledger;
+mod lost_rights;
 mod machines;
 mod older_source;
 mod pair;
@@ -75,6 +76,8 @@ pub enum Drill {
     CorruptRecords,
     /// One disk turns slow, hangs or fails, and later works again. No seed runs it by default.
     BadDisk,
+    /// The rules change while readers cache a governed file. No seed runs it by default.
+    LostRights,
 }
 
 impl Drill {
@@ -105,7 +108,7 @@ impl Drill {
             Drill::LoseHost => rng.random_range(4..=6),
             Drill::SlowDisks => 4,
             Drill::BadDisk => [3, 4, 4][rng.random_range(0..3)],
-            Drill::TierFaults | Drill::CorruptRecords => 3,
+            Drill::TierFaults | Drill::CorruptRecords | Drill::LostRights => 3,
             // A quorum remains while two chunk nodes are down.
             Drill::RevertedFirst => 5,
             Drill::OlderSource | Drill::Switchover => 3,
@@ -131,6 +134,7 @@ impl Drill {
             Drill::SlowDisks => Site { repair_after_s: 600, ..site },
             // The remote site has no TLS, and so may not copy a cluster that has users.
             Drill::OlderSource | Drill::Switchover => Site { secure: false, ..site },
+            Drill::LostRights => Site { secure: true, ..site },
             Drill::WrongClocks if nodes == 1 => Site { replication: 1, ..site },
             _ => site,
         }
@@ -206,6 +210,7 @@ impl Operator {
             Drill::TierFaults => Box::pin(tier_faults::fail_each_request(self)).await?,
             Drill::LazyMirror => Box::pin(lazy::follow_promotions(self)).await?,
             Drill::BadDisk => Box::pin(bad_disk::degrade_and_recover(self)).await?,
+            Drill::LostRights => Box::pin(lost_rights::change_the_rules(self)).await?,
             Drill::SlowDisks => Box::pin(slow::maintain(self)).await?,
             Drill::RevertedFirst => Box::pin(reverted_first::return_first(self)).await?,
             Drill::OlderSource => Box::pin(older_source::outlive_source(self)).await?,

@@ -121,8 +121,7 @@ impl TestClient {
             envelope: Some(self.envelope(0)),
             group: GROUP.0,
             not_open: not_open.to_vec(),
-            named_below: 0,
-            process: None,
+            ..pb::KeepAliveRequest::default()
         };
         let reply = self
             .until_known(|mut at| {

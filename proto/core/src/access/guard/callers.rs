@@ -9,6 +9,7 @@ use crate::level::FeatureLevel;
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, Kind};
+use crate::namespace::lease::LeaseInfo;
 use crate::namespace::records;
 use crate::refusal::Refusal;
 use crate::view::ViewError;
@@ -91,22 +92,48 @@ impl<'a> Judge<'a> {
         }
     }
 
+    /// Whether a lease that was granted under other rules may stay.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn may_keep(&mut self, lease: &LeaseInfo) -> Result<bool, ViewError> {
+        let mut decide = || {
+            if !lease.shared {
+                self.write_lease(lease.dir)?;
+            }
+            let place = self.place(None, lease.dir)?;
+            let with_files = place.with(self.file_policies(&place)?);
+            Ok(self.allows_strictly(&with_files, Right::Read))
+        };
+        Ok(split(decide())?.unwrap_or(false))
+    }
+
     /// A read lease also covers the directory's files, and one of those may be at the path of a strict policy.
     pub(super) fn may_cache(&self, dir: Ino) -> Result<bool, Fail> {
         let place = self.place(None, dir)?;
-        if self.subject.cred.is_guest() && !self.strict.is_empty() {
-            let list = self.bindings()?;
-            let layers = seen(self.view, self.volume, None)?;
-            for bound in place.ways.iter().map(|way| &list[*way].bound) {
-                if bound.path.len() == place.chain.len()
-                    && self.strict.contains(&bound.policy)
-                    && locate(&layers, self.volume, bound)?.is_none_or(|(_, inode)| inode.kind != Kind::Directory)
-                {
-                    return Ok(false);
-                }
-            }
+        if self.subject.cred.is_guest()
+            && !self.strict.is_empty()
+            && self.file_policies(&place)?.iter().any(|policy| self.strict.contains(policy))
+        {
+            return Ok(false);
         }
         Ok(self.allows_strictly(&place, Right::Read))
+    }
+
+    /// The policies of the paths in a directory at which a file is, or may appear.
+    fn file_policies(&self, dir: &Place) -> Result<Vec<String>, Fail> {
+        let list = self.bindings()?;
+        let layers = seen(self.view, self.volume, None)?;
+
+        let mut policies = Vec::new();
+        for bound in dir.ways.iter().map(|way| &list[*way].bound) {
+            if bound.path.len() == dir.chain.len()
+                && locate(&layers, self.volume, bound)?.is_none_or(|(_, inode)| inode.kind != Kind::Directory)
+            {
+                policies.push(bound.policy.clone());
+            }
+        }
+        Ok(policies)
     }
 
     /// The first one that is enforced.

@@ -257,7 +257,7 @@ impl<'a> Judge<'a> {
     }
 
     /// A lease's holder serves reads and writes itself. Without the lease, each of them is decided and audited.
-    fn write_lease(&mut self, dir: Ino) -> Result<(), Fail> {
+    pub(super) fn write_lease(&mut self, dir: Ino) -> Result<(), Fail> {
         let dir = self.place(None, dir)?;
         if !dir.ways.is_empty() || self.has_version_files(&dir)? {
             return Err(Refusal::Unsupported { what: "a lease on the way to a path with a policy".into() }.into());
