@@ -30,6 +30,7 @@ use crate::grpc::Grpc;
 use crate::lease::Leases;
 use crate::locks::Locks;
 use crate::options::ConnectOptions;
+use crate::pool::Pool;
 use crate::read_reports::{self, ReadReports};
 use crate::releases::HeldReleases;
 use crate::retry::Retry;
@@ -75,6 +76,7 @@ pub(crate) struct Shared {
     /// How many times changes acknowledged under a write lease were lost.
     pub(crate) losses: AtomicU64,
     pub(crate) cache: ReadCache,
+    pub(crate) pool: Arc<Pool>,
     pub(crate) budget: Budget,
     /// The client id assigned on connecting; 0 until then.
     pub(crate) client_id: AtomicU64,
@@ -101,7 +103,11 @@ impl Client {
     /// # Errors
     /// A URL is not a node's address, no address replied within the deadline, or the cluster uses a different
     /// protocol version.
-    pub async fn connect(mut options: ConnectOptions, env: ClientEnv) -> Result<Client> {
+    pub async fn connect(options: ConnectOptions, env: ClientEnv) -> Result<Client> {
+        Client::connect_in(Arc::default(), options, env).await
+    }
+
+    pub(crate) async fn connect_in(pool: Arc<Pool>, mut options: ConnectOptions, env: ClientEnv) -> Result<Client> {
         // Other addresses are left to the environment's dialler, which may have names of its own.
         for addr in options.addrs.iter_mut().filter(|addr| addr.contains('/')) {
             let invalid = |error| Refusal::Invalid { why: format!("{addr}: {error}") };
@@ -109,13 +115,14 @@ impl Client {
         }
 
         let servers = Arc::new(Grpc::new(env.dial.clone(), options.data_connections));
-        Client::connect_to(options, env, servers).await
+        Client::connect_to(options, env, servers, pool).await
     }
 
     pub(crate) fn connect_to(
         options: ConnectOptions,
         parts: ClientEnv,
         servers: Arc<dyn Servers>,
+        pool: Arc<Pool>,
     ) -> BoxFuture<'static, Result<Client>> {
         Box::pin(async move {
             let shared = Arc::new(Shared {
@@ -130,7 +137,8 @@ impl Client {
                 cluster_clock: ClusterClock::default(),
                 used_junctions: UsedJunctions::default(),
                 losses: AtomicU64::new(0),
-                cache: ReadCache::new(options.read_cache_bytes),
+                cache: ReadCache::new(options.read_cache_bytes, pool.clone()),
+                pool,
                 budget: Budget::default(),
                 client_id: AtomicU64::new(0),
                 uncommitted: UncommittedChunks::starting_at(parts.dice.roll()),

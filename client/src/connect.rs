@@ -3,6 +3,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -16,6 +17,7 @@ use crate::context::{ContextError, Selection};
 use crate::credential::{LoadCredential, is_from_sign_in};
 use crate::env::{ClientEnv, Dial};
 use crate::options::ConnectOptions;
+use crate::pool::Pool;
 
 /// Caps the time to connect: if no node responds, waiting for the full deadline does not help.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -217,7 +219,8 @@ impl Connector {
                     && !is_silent
                     && options.addrs.iter().all(|addr| is_local(addr))
                     && probe_any(&options.addrs, &ClientEnv::real(), limit).await.is_ok()
-                    && let Ok(Ok(client)) = timeout_at(end, connect_as_process(options, ClientEnv::real())).await
+                    && let Ok(Ok(client)) =
+                        timeout_at(end, connect_as_process(Arc::default(), options, ClientEnv::real())).await
                 {
                     return Ok(client);
                 }
@@ -225,7 +228,7 @@ impl Connector {
             }
         };
 
-        match timeout_at(end, connect_as_process(options, parts)).await {
+        match timeout_at(end, connect_as_process(Arc::default(), options, parts)).await {
             Ok(Ok(client)) => Ok(client),
             Ok(Err(source)) => Err(ConnectError::Rejected { addrs, source }),
             Err(_) => Err(ConnectError::Unreachable { addrs, source: timed_out(limit) }),
@@ -235,8 +238,12 @@ impl Connector {
 
 /// Connects, and names this process in its sessions. A simulated client must not: its messages would vary between runs.
 #[allow(clippy::disallowed_methods, reason = "only a real process calls this")]
-pub(crate) async fn connect_as_process(options: ConnectOptions, env: ClientEnv) -> crate::Result<Client> {
-    let client = Client::connect(options, env).await?;
+pub(crate) async fn connect_as_process(
+    pool: Arc<Pool>,
+    options: ConnectOptions,
+    env: ClientEnv,
+) -> crate::Result<Client> {
+    let client = Client::connect_in(pool, options, env).await?;
 
     // They only label the sessions, so either may be missing.
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default().trim().to_string();

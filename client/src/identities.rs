@@ -16,14 +16,13 @@ use weft_core::time::Timestamp;
 
 use crate::env::{Clock, Credential, VerifyError};
 use crate::fs::Fs;
+use crate::pool::Pool;
 use crate::{Client, ClientEnv, ConnectOptions, Cred, Error, KeyDetails, Refusal, Result};
 
 /// How long a key is trusted without asking the cluster, which bounds the delay of a revocation.
 const KEY_TTL: Duration = Duration::from_secs(3);
 /// Half the lifetime of a user's certificate, so that requests in flight can finish.
 const SESSION_TTL: Duration = Duration::from_secs(3600);
-/// Users with an open connection, by default. The least recently used one is closed.
-const MAX_SESSIONS: usize = 64;
 /// Connections that are opened at once. Each user has one of these locks, and so never opens two.
 const CONNECT_LOCKS: usize = 8;
 /// Unknown keys are not cached, so their lookups must not flood the cluster.
@@ -98,10 +97,14 @@ pub struct Identities {
     /// By user id, with the time of last use.
     sessions: Mutex<BTreeMap<u64, (Arc<Session>, Instant)>>,
     max_sessions: usize,
+    pool: Arc<Pool>,
     connecting: [tokio::sync::Mutex<()>; CONNECT_LOCKS],
 }
 
 impl Identities {
+    /// The users that stay connected by default. Beyond them, the least recently used connection is closed.
+    pub const DEFAULT_CAPACITY: usize = 1024;
+
     /// `own` is the gateway's identity, and `options` are for the users' connections.
     pub fn new(own: Fs, options: ConnectOptions) -> Identities {
         Identities {
@@ -110,7 +113,8 @@ impl Identities {
             keys: Mutex::default(),
             lookups: Semaphore::new(MAX_LOOKUPS),
             sessions: Mutex::default(),
-            max_sessions: MAX_SESSIONS,
+            max_sessions: Identities::DEFAULT_CAPACITY,
+            pool: Arc::default(),
             connecting: Default::default(),
         }
     }
@@ -121,7 +125,7 @@ impl Identities {
         Identities::new(own, options)
     }
 
-    /// Keeps this many users connected, instead of 64. Each connection has the buffers that the options allow.
+    /// Keeps this many users connected. They share the read cache of the options; each has its own write buffers.
     #[must_use]
     pub fn with_capacity(self, max_sessions: usize) -> Identities {
         Identities { max_sessions, ..self }
@@ -155,7 +159,8 @@ impl Identities {
             let known = Arc::new(Known { details, secret, asked, is_use_noted: AtomicBool::new(false) });
 
             let mut keys = self.keys.lock();
-            keys.retain(|_, known| known.asked.elapsed() < KEY_TTL);
+            let now = Instant::now();
+            keys.retain(|_, known| now < known.asked + KEY_TTL);
             keys.insert(id.into(), known.clone());
             Ok(known)
         })
@@ -227,7 +232,7 @@ impl Identities {
 
             let credential = self.own.client().assume_access_key(&key.id).await?.ok_or(Refusal::NoEntry)?;
             let env = self.env_for(&credential).await?;
-            let client = crate::connect::connect_as_process(self.options.clone(), env).await?;
+            let client = crate::connect::connect_as_process(self.pool.clone(), self.options.clone(), env).await?;
             self.own.client().shared.used_junctions.share_with(&client.shared.used_junctions);
             let session = Arc::new(Session { client, opened: Instant::now(), until: credential.until });
 

@@ -90,6 +90,7 @@ mod numbers;
 mod options;
 mod origins;
 mod path;
+mod pool;
 mod promotion;
 mod read_reports;
 mod read_stream;

@@ -24,7 +24,6 @@ use crate::error::{Cause, Error, Result};
 use crate::{Options, hub, iceberg, mlflow};
 
 const CACHE_BYTES: usize = 128 << 20;
-const MAX_USERS: usize = 512;
 
 pub(crate) struct Server {
     /// For the gateway's own work.
@@ -44,7 +43,7 @@ impl Server {
         registry.register("requests", "Requests, by API and HTTP status", requests.clone());
 
         Server {
-            identities: Identities::new(fs, options.connect.clone()).with_capacity(MAX_USERS),
+            identities: Identities::new(fs, options.connect.clone()).with_capacity(options.limits.users),
             roots: Arc::new(options.roots.clone()),
             cache: Arc::new(RevisionCache::new(Resources::get().cache_bytes(CACHE_BYTES))),
             own,

@@ -92,6 +92,8 @@ pub struct Platform {
     pub idle_timeout: Option<Duration>,
     /// The reverse proxies that may name a request's client.
     pub trusted_proxies: &'static [Network],
+    /// The users for whom it stays connected to the cluster. `None` is [`Identities::DEFAULT_CAPACITY`].
+    pub users: Option<usize>,
 }
 
 /// What all requests share.
@@ -157,8 +159,9 @@ pub async fn serve_with(
     platform: Platform,
     stop: impl Future<Output = ()>,
 ) {
+    let users = platform.users.unwrap_or(Identities::DEFAULT_CAPACITY);
     let identities = match &options.sign_in {
-        SignIn::Keys(connect) => Some(Identities::new(own.clone(), connect.clone())),
+        SignIn::Keys(connect) => Some(Identities::new(own.clone(), connect.clone()).with_capacity(users)),
         SignIn::Token(_) => None,
     };
     // The gateways of one cluster share their sessions.

@@ -108,7 +108,7 @@ impl Broker {
             id: own.id(),
             topics,
             groups,
-            identities: Identities::new(fs.clone(), options.connector.options.clone()),
+            identities: Identities::new(fs.clone(), options.connector.options.clone()).with_capacity(tuning.users),
             fetch_budget: Arc::new(Semaphore::new(FETCH_BUDGET_BYTES)),
             cluster_id: format!("weft-{}-{}-{}", fs.client().cluster_map().site, state.volume.id(), state.ino()),
             members: watch::Sender::new(Arc::new(Members::read(&gateways, Some(own.id())).await?)),

@@ -51,11 +51,17 @@ pub struct Tuning {
     pub compaction_memory: u64,
     /// Whether metrics, which need no login, name topics and groups also on a cluster with users.
     pub names_in_metrics: bool,
+    /// The users for whom it stays connected to the cluster.
+    pub users: usize,
 }
 
 impl Default for Tuning {
     fn default() -> Tuning {
-        Tuning { compaction_memory: 128 << 20, names_in_metrics: false }
+        Tuning {
+            compaction_memory: 128 << 20,
+            names_in_metrics: false,
+            users: weft_client::Identities::DEFAULT_CAPACITY,
+        }
     }
 }
 

@@ -38,6 +38,8 @@ pub struct Limits {
     pub drain: Duration,
     /// The peers that may name an HTTP request's client in `X-Forwarded-For`. Default: none.
     pub trusted_proxies: &'static [Network],
+    /// The users for whom a gateway stays connected to the cluster. Default: 1,024.
+    pub users: usize,
 }
 
 impl Default for Limits {
@@ -47,6 +49,7 @@ impl Default for Limits {
             idle: Duration::from_secs(75),
             drain: Duration::from_secs(30),
             trusted_proxies: &[],
+            users: 1024,
         }
     }
 }

@@ -79,7 +79,7 @@ pub async fn serve_with_limits(
     limits: Limits,
     stop: impl Future<Output = ()>,
 ) {
-    let identities = Arc::new(Identities::new(fs, options.connect.clone()));
+    let identities = Arc::new(Identities::new(fs, options.connect.clone()).with_capacity(limits.users));
     let api = api::Api { buckets: options.buckets.clone(), own: own.clone(), views: tables::cache() };
     tokio::select! {
         () = server::run(listener, api, identities.clone(), &options, limits, stop) => {}

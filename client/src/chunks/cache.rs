@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -17,6 +17,7 @@ use super::ChunkLocation;
 use crate::buffers;
 use crate::client::Shared;
 use crate::error::{Error, Result};
+use crate::pool::Pool;
 
 /// Maximum length of a cached piece. Pieces are aligned to it within their chunk.
 pub(crate) const PIECE_BYTES: u32 = 1 << 20;
@@ -62,26 +63,38 @@ impl CachedPiece {
     }
 }
 
-/// The cached pieces of all files, bounded in bytes.
+/// A client's access to the pieces of its pool. Their total is bounded in bytes.
 pub(crate) struct ReadCache {
     limit: u64,
-    entries: Mutex<Entries>,
+    pool: Arc<Pool>,
+    /// Only the client that was allowed to fetch a piece finds it.
+    owner: u64,
 }
+
+/// The cached pieces of all files of all clients in a pool.
+#[derive(Default)]
+pub(crate) struct Pieces {
+    entries: Mutex<Entries>,
+    owners: AtomicU64,
+}
+
+/// A chunk, for one owner.
+type Owned = (u64, ChunkId);
 
 #[derive(Default)]
 struct Entries {
-    cells: BTreeMap<(ChunkId, u32), Arc<CachedPiece>>,
-    order: VecDeque<(ChunkId, u32)>,
+    cells: BTreeMap<(Owned, u32), Arc<CachedPiece>>,
+    order: VecDeque<(Owned, u32)>,
     bytes: u64,
 }
 
 impl Entries {
-    fn find(&self, chunk: ChunkId, at: u32) -> Option<Arc<CachedPiece>> {
+    fn find(&self, chunk: Owned, at: u32) -> Option<Arc<CachedPiece>> {
         let (_, cell) = self.cells.range((chunk, 0)..=(chunk, at)).next_back()?;
         (at < cell.hi).then(|| cell.clone())
     }
 
-    fn remove(&mut self, key: (ChunkId, u32)) {
+    fn remove(&mut self, key: (Owned, u32)) {
         if let Some(cell) = self.cells.remove(&key) {
             self.bytes -= u64::from(cell.hi - cell.lo);
         }
@@ -109,18 +122,26 @@ impl Entries {
 }
 
 impl ReadCache {
-    pub(crate) fn new(limit: u64) -> ReadCache {
-        ReadCache { limit, entries: Mutex::default() }
+    pub(crate) fn new(limit: u64, pool: Arc<Pool>) -> ReadCache {
+        let owner = pool.pieces.owners.fetch_add(1, Ordering::Relaxed);
+        ReadCache { limit, pool, owner }
     }
 
     /// The piece that contains byte `at` of the chunk, if it is cached or in flight.
     pub(crate) fn find(&self, chunk: ChunkId, at: u32) -> Option<Arc<CachedPiece>> {
-        self.entries.lock().find(chunk, at)
+        self.entries().find((self.owner, chunk), at)
     }
 
     pub(crate) fn clear(&self) {
-        let mut entries = self.entries.lock();
-        *entries = Entries::default();
+        let mut entries = self.entries();
+        let (own, others) =
+            std::mem::take(&mut entries.order).into_iter().partition(|((owner, _), _)| *owner == self.owner);
+        entries.order = others;
+        own.into_iter().for_each(|key| entries.remove(key));
+    }
+
+    fn entries(&self) -> MutexGuard<'_, Entries> {
+        self.pool.pieces.entries.lock()
     }
 }
 
@@ -134,18 +155,19 @@ impl Shared {
         referenced: Range<u32>,
         at: u32,
     ) -> Option<Arc<CachedPiece>> {
-        let mut entries = self.cache.entries.lock();
-        if let Some(cell) = entries.find(place.chunk, at) {
+        let chunk = (self.cache.owner, place.chunk);
+        let mut entries = self.cache.entries();
+        if let Some(cell) = entries.find(chunk, at) {
             return Some(cell);
         }
 
         let mut start = (at / PIECE_BYTES * PIECE_BYTES).max(referenced.start);
         // A piece fetched for another file may overlap this one.
-        if let Some((_, before)) = entries.cells.range((place.chunk, 0)..=(place.chunk, at)).next_back() {
+        if let Some((_, before)) = entries.cells.range((chunk, 0)..=(chunk, at)).next_back() {
             start = start.max(before.hi);
         }
         let mut end = (at / PIECE_BYTES * PIECE_BYTES).saturating_add(PIECE_BYTES).min(referenced.end);
-        if let Some(((_, next), _)) = entries.cells.range((place.chunk, at + 1)..=(place.chunk, u32::MAX)).next() {
+        if let Some(((_, next), _)) = entries.cells.range((chunk, at + 1)..=(chunk, u32::MAX)).next() {
             end = end.min(*next);
         }
 
@@ -161,8 +183,8 @@ impl Shared {
             let Some(shared) = shared.upgrade() else { return };
             let fetched = shared.get_chunk(space, place, start, len, false).await;
             if fetched.is_err() {
-                let mut entries = shared.cache.entries.lock();
-                entries.remove((place.chunk, start));
+                let mut entries = shared.cache.entries();
+                entries.remove((chunk, start));
             }
             // There may be no receiver.
             let _ = done.send(Some(fetched));
@@ -177,8 +199,8 @@ impl Shared {
             task: task.abort_handle(),
         });
 
-        entries.cells.insert((place.chunk, start), cell.clone());
-        entries.order.push_back((place.chunk, start));
+        entries.cells.insert((chunk, start), cell.clone());
+        entries.order.push_back((chunk, start));
         entries.bytes += u64::from(len);
         Some(cell)
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use weft_core::ids::{ChunkId, PgId};
 
-pub(crate) use cache::{CachedPiece, PIECE_BYTES, ReadCache};
+pub(crate) use cache::{CachedPiece, PIECE_BYTES, Pieces, ReadCache};
 pub(crate) use disk_cache::DiskCache;
 pub use disk_cache::DiskCacheUsage;
 pub(crate) use local::LocalReads;

@@ -224,7 +224,9 @@ impl Fake {
             parts.dial = sign_in.clone();
             parts.clock = sign_in;
         }
-        Client::connect_to(options, parts, Arc::new(self.clone())).await.expect("the fake eventually replies")
+        Client::connect_to(options, parts, Arc::new(self.clone()), Arc::default())
+            .await
+            .expect("the fake eventually replies")
     }
 
     /// Also writes all chunks to files, and reports them as being on `machine`.

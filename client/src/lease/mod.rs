@@ -66,6 +66,7 @@ use crate::error::{Error, Result};
 use crate::fence::Target;
 use crate::meta::Failed;
 use crate::options::ConnectOptions;
+use crate::pool::{MetadataShare, Pool};
 use crate::retry::Retry;
 use crate::session::Session;
 
@@ -204,7 +205,7 @@ impl Leases {
             volume,
             lost,
             listeners: self.listeners.clone(),
-            inner: Mutex::new(Inner::new(&shared.options, volume, session.client, session.space)),
+            inner: Mutex::new(Inner::new(&shared.options, shared.pool.clone(), volume, session.client, session.space)),
             acquiring: tokio::sync::Mutex::new(()),
             direct: tokio::sync::RwLock::new(()),
             changed: Notify::new(),
@@ -546,12 +547,12 @@ impl WriteBackErrors {
 }
 
 impl Inner {
-    fn new(options: &ConnectOptions, volume: VolumeId, client: ClientId, space: SpaceId) -> Inner {
+    fn new(options: &ConnectOptions, pool: Arc<Pool>, volume: VolumeId, client: ClientId, space: SpaceId) -> Inner {
         Inner {
             states: LeaseStates::default(),
             to_invalidate: Vec::new(),
             unchanged_since: BTreeMap::new(),
-            reads: Reads::new(options.read_leases, volume, space),
+            reads: Reads::new(options.read_leases, volume, space, MetadataShare::new(pool)),
             walk: walk::Walk::default(),
             removal: tree_removal::Progress::default(),
             writes: Writes { enabled: options.write_leases, ..Writes::default() },

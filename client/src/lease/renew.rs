@@ -170,6 +170,10 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                         }
                     }
                     inner.renew_reads(recalls.lost_shared, sent + recalls.lease);
+                    // The other clients of the pool may need the memory.
+                    if inner.reads.seen.bytes() > inner.reads.budget_bytes() {
+                        inner.make_room(0);
+                    }
                 }
 
                 let has_notices = leases.apply_notices(recalls.notices);

@@ -17,7 +17,7 @@ pub(super) const DIR: Ino = Ino(7);
 
 pub(super) fn inner() -> Inner {
     let options = ConnectOptions { write_leases: true, read_leases: true, ..ConnectOptions::new(["node"]) };
-    Inner::new(&options, VolumeId(1), ClientId(5), SpaceId(1))
+    Inner::new(&options, Default::default(), VolumeId(1), ClientId(5), SpaceId(1))
 }
 
 #[test]

@@ -13,7 +13,7 @@ use weft_core::entry::Cred;
 use weft_core::ids::Ino;
 use weft_core::limits::{MAX_LEASES_AT_ONCE, MAX_READ_LEASES};
 
-use super::{CACHE_BUDGET_BYTES, VolumeLeases};
+use super::VolumeLeases;
 use crate::client::Shared;
 
 /// The listings, each within [`MAX_GAP`] of the last, that make a walk.
@@ -110,7 +110,7 @@ impl VolumeLeases {
         let (batch, unleased) = {
             let mut inner = self.inner.lock();
             let now = Instant::now();
-            inner.walk.running = inner.walk.allowed() > 0 && inner.reads.seen.bytes() < CACHE_BUDGET_BYTES / 2;
+            inner.walk.running = inner.walk.allowed() > 0 && inner.reads.seen.bytes() < inner.reads.budget_bytes() / 2;
             if !inner.walk.running {
                 return false;
             }

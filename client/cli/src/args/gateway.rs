@@ -77,6 +77,9 @@ pub(crate) struct GatewayArgs {
     /// Close an HTTP connection that is idle for this long. It must exceed a load balancer's limit [default: 75s]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(crate) idle_timeout: Option<Duration>,
+    /// Keep this many users of each protocol connected to the cluster. Further ones take turns, which is slow [default: 1024]
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) max_users: Option<std::num::NonZeroUsize>,
     /// Remove a multipart upload that got no part for this long, and an upload to the Hub that was not committed
     #[arg(long, value_name = "DURATION", default_value = "7days", value_parser = duration)]
     pub(crate) upload_expiry: Duration,

@@ -90,6 +90,7 @@ impl Gateway {
         platform.url.clone_from(&args.ui_url);
         platform.provider = provider;
         platform.idle_timeout = args.idle_timeout;
+        platform.users = Some(limits(&args).users);
         platform.trusted_proxies = args.tls.trusted_proxies();
 
         let mut options = weft_api::Options::new(weft_api::client_options(connect.clone()));
@@ -159,6 +160,7 @@ impl Api {
 fn limits(args: &GatewayArgs) -> Limits {
     let mut limits = Limits::default();
     limits.idle = args.idle_timeout.unwrap_or(limits.idle);
+    limits.users = args.max_users.map_or(limits.users, usize::from);
     limits.trusted_proxies = args.tls.trusted_proxies();
     limits
 }
@@ -242,6 +244,7 @@ async fn start_kafka(
 
     let mut tuning = Tuning::default();
     tuning.compaction_memory = args.compaction_memory.unwrap_or(tuning.compaction_memory);
+    tuning.users = limits(args).users;
     tuning.names_in_metrics = args.kafka_metric_names;
 
     let server = weft_kafka::Gateway::start_with(options, tuning).await;

@@ -14,7 +14,7 @@ use weft_core::namespace::outcome::Outcome;
 use super::miss::MissKind;
 use super::{MAX_TRACKED_MISSES, Reads};
 use crate::client::Shared;
-use crate::lease::{CACHE_BUDGET_BYTES, Inner, VolumeLeases};
+use crate::lease::{Inner, VolumeLeases};
 use crate::meta::Failed;
 use crate::session::Session;
 
@@ -69,9 +69,9 @@ impl Inner {
     }
 
     /// Releases the least recently used read leases when near the limit on their number or memory.
-    pub(super) fn make_room(&mut self, more: usize) {
+    pub(in crate::lease) fn make_room(&mut self, more: usize) {
         let many = !self.reads.has_room(more + 2 * MAX_LEASES_AT_ONCE);
-        if many || self.reads.seen.bytes() > CACHE_BUDGET_BYTES {
+        if many || self.reads.seen.bytes() > self.reads.budget_bytes() {
             for dir in self.reads.seen.oldest(MAX_LEASES_AT_ONCE) {
                 if self.local.root_of(dir).is_none() {
                     self.begin_release(dir);

@@ -14,7 +14,7 @@ use super::prefetch::MAX_PREFETCH_ENTRIES;
 use crate::client::Shared;
 use crate::error::Result;
 use crate::fence::Target;
-use crate::lease::{CACHE_BUDGET_BYTES, Inner, VolumeLeases};
+use crate::lease::{Inner, VolumeLeases};
 use crate::meta::Failed;
 
 /// How long a query waits for another caller's request that may answer it.
@@ -88,7 +88,7 @@ impl VolumeLeases {
             let coalesces_on = inner.coalesces_on(query, Instant::now());
             let reads = &mut inner.reads;
             // Far above the memory budget, the result would only be evicted again.
-            let keeps = !reads.seen.is_empty() && reads.seen.bytes() <= 2 * CACHE_BUDGET_BYTES;
+            let keeps = !reads.seen.is_empty() && reads.seen.bytes() <= 2 * reads.budget_bytes();
             let coalesces_on = coalesces_on.filter(|dir| keeps && reads.in_flight.insert(*dir));
             QueryGuard { leases: self, asked: keeps.then(|| reads.seen.begin_query()), coalesces_on }
         };
@@ -100,7 +100,7 @@ impl VolumeLeases {
         let is_too_much = is_bare && matches!(&answer, Answer::Entries { dir, .. } if dir.size > MAX_PREFETCH_ENTRIES);
         if let Some(asked) = asking.asked.take_if(|_| !is_too_much) {
             inner.reads.seen.learn(asked, query, &answer);
-            if inner.reads.seen.bytes() > CACHE_BUDGET_BYTES {
+            if inner.reads.seen.bytes() > inner.reads.budget_bytes() {
                 inner.make_room(0);
                 self.wake_write_back.notify_one();
             }

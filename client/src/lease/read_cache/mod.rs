@@ -22,6 +22,8 @@ use weft_core::namespace::lease::ReadCache;
 
 use self::miss::MissKind;
 use self::prefetch::{FileProgress, PrefetchRequest};
+use super::CACHE_BUDGET_BYTES;
+use crate::pool::MetadataShare;
 
 /// Capacity of the tables of cache misses and of denials.
 const MAX_TRACKED_MISSES: usize = 4096;
@@ -31,6 +33,7 @@ pub(super) struct Reads {
     /// Whether read leases are enabled.
     enabled: bool,
     pub(super) seen: ReadCache,
+    memory: MetadataShare,
     /// When all of them expire unless they are renewed.
     until: Option<Instant>,
     /// How many times the group is known to have revoked all of them.
@@ -56,10 +59,11 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    pub(super) fn new(enabled: bool, volume: VolumeId, space: SpaceId) -> Reads {
+    pub(super) fn new(enabled: bool, volume: VolumeId, space: SpaceId, memory: MetadataShare) -> Reads {
         Reads {
             enabled,
             seen: ReadCache::new(volume, space),
+            memory,
             until: None,
             lost: 0,
             acquiring: BTreeSet::new(),
@@ -72,6 +76,11 @@ impl Reads {
             listing: BTreeSet::new(),
             files: BTreeMap::new(),
         }
+    }
+
+    /// The size above which the least recently used leases are released.
+    pub(super) fn budget_bytes(&mut self) -> usize {
+        self.memory.limit(self.seen.bytes()).min(CACHE_BUDGET_BYTES)
     }
 
     /// Whether the leases are valid at `at`, by this client's clock.
