@@ -8,7 +8,7 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 
-from . import chunks, inheritance, metadata, placement, rounds
+from . import chunks, crowds, downloads, inheritance, metadata, placement, requests, rounds
 from .cluster import Bench, Figures, run
 
 ROWS: dict[str, Callable[[Bench], Figures]] = {
@@ -23,6 +23,12 @@ ROWS: dict[str, Callable[[Bench], Figures]] = {
     "backup": rounds.backup,
     "pause": metadata.pause,
     "inheritance": inheritance.inheritance,
+    "mounts": crowds.mounts,
+    "users": crowds.users,
+    "deletion": crowds.deletion,
+    "download": downloads.download,
+    "quota": requests.quota,
+    "handoffs": requests.handoffs,
 }
 # No port clashes with another program, and no process or mount outlives the run.
 ISOLATED = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]

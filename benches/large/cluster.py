@@ -34,6 +34,15 @@ def run(*command: Word, stdin: bytes = b"", env: dict[str, str] | None = None) -
     return done.stdout
 
 
+def cpu_s(pid: int) -> float:
+    # The id that clock_getcpuclockid(3) returns. This clock is exact, and includes threads that have ended.
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def peak_mib(pid: int) -> int:
+    return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) >> 10
+
+
 class Bench(contextlib.ExitStack):
     """Owns the files, processes and mounts of one row."""
 
@@ -77,7 +86,14 @@ class Node:
 
     def start(self) -> None:
         bench = self.cluster.bench
-        command: list[Word] = ["prlimit", "--nofile=1024", bench.binary, "node", "--config", self.config]
+        command: list[Word] = [
+            "prlimit",
+            f"--nofile={self.cluster.descriptors}",
+            bench.binary,
+            "node",
+            "--config",
+            self.config,
+        ]
         self.process = bench.spawn(self.log, self.cluster.env(), *command)
         self.is_running = True
 
@@ -92,14 +108,13 @@ class Node:
         self.process.wait()
 
     def cpu_s(self) -> float:
-        # The id that clock_getcpuclockid(3) returns. This clock is exact, and includes threads that have ended.
-        return time.clock_gettime(~self.process.pid << 3 | 2)
+        return cpu_s(self.process.pid)
 
     def threads(self) -> list[str]:
         return [name.read_text().strip() for name in Path(f"/proc/{self.process.pid}/task").glob("*/comm")]
 
     def peak_mib(self) -> int:
-        return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{self.process.pid}/status").read_text())[0]) >> 10
+        return peak_mib(self.process.pid)
 
     def metric(self, pattern: str) -> int:
         """The sum of the series whose name and labels match."""
@@ -110,10 +125,13 @@ class Node:
 
 
 class Cluster:
-    """Starts with one node. Each node is a host of its own, and has one runtime thread and 1,024 descriptors."""
+    """Starts with one node. Each node is a host of its own, and has one runtime thread."""
 
-    def __init__(self, bench: Bench, name: str, settings: str = "", replication: int = 1) -> None:
+    def __init__(
+        self, bench: Bench, name: str, settings: str = "", replication: int = 1, descriptors: int = 1024
+    ) -> None:
         self.bench = bench
+        self.descriptors = descriptors
         self.dir = bench.dir / name
         self.dir.mkdir()
         self.first = Node(self, settings, None)
@@ -187,15 +205,42 @@ class Cluster:
 
         self.wait_for("the last move", is_quiet)
 
+    def log_entries(self) -> int:
+        return self.first.metric(r"weft_raft_applied\S*")
+
+    def spawn_client(self, name: str, *words: Word) -> subprocess.Popen[bytes]:
+        """Runs a command that cannot open the nodes' files, like one on another machine."""
+        hide = "".join(f"mount -t tmpfs none {node.data} && " for node in self.nodes)
+        apart = ["unshare", "--mount", "sh", "-c", f'{hide}exec "$@"', "sh"]
+        return self.bench.spawn(self.dir / f"{name}.log", self.env(), *apart, self.bench.binary, *words)
+
     @contextlib.contextmanager
-    def mount(self) -> Iterator[Path]:
-        """A mount that sends each change to the cluster."""
+    def mounted(self, *options: Word) -> Iterator[tuple[Path, int]]:
+        """A mount, and the id of its process."""
         path = Path(tempfile.mkdtemp(prefix="mount", dir=self.dir))
-        command: list[Word] = [self.bench.binary, "mount", "--durability", "strict", path]
-        process = self.bench.spawn(path.with_suffix(".log"), self.env(), *command)
-        self.wait_for("the mount", path.is_mount)
+        process = self.bench.spawn(path.with_suffix(".log"), self.env(), self.bench.binary, "mount", *options, path)
+        self.wait_for("the mount", path.is_mount, pause_s=0.02)
         try:
-            yield path
+            yield path, process.pid
         finally:
             run("umount", "--internal-only", "--lazy", path)
             process.wait(TIMEOUT_S)
+
+    @contextlib.contextmanager
+    def mounted_remotely(self) -> Iterator[tuple[Path, int]]:
+        """As `mounted`, but all reads go through the nodes."""
+        point = tempfile.mkdtemp(prefix="mount", dir=self.dir)
+        process = self.spawn_client("remote-mount", "mount", point)
+        path = Path(f"/proc/{process.pid}/root{point}")
+        self.wait_for("the mount", path.is_mount, pause_s=0.02)
+        try:
+            yield path, process.pid
+        finally:
+            process.terminate()
+            process.wait(TIMEOUT_S)
+
+    @contextlib.contextmanager
+    def mount(self) -> Iterator[Path]:
+        """A mount that sends each change to the cluster."""
+        with self.mounted("--durability", "strict") as (path, _):
+            yield path
