@@ -431,7 +431,7 @@ def test_a_restore_names_each_table_that_it_leaves_out(lake):
         catalog.purge_table(f"sales.{table}")
     lake.weft("share", f"/{name}/sales", "--with", "others", "--remove")
 
-    said = failure("restore", f"/{name}/staging", "--to", f"/{name}/copy")
+    said = failure("restore", f"/{name}/staging", "--to", f"/{name}/sales/../copy")
     assert f"/{name}/staging/one" in said and f"/{name}/staging/two" in said
     lake.weft("restore", f"/{name}/staging", "--to", f"/{name}/sales/back")
     assert "sales/back/two/data/" in lake.files(name)
@@ -510,6 +510,27 @@ def test_a_policy_covers_its_tables_under_their_earlier_names(lake, tmp_path):
     # The table has an attachment of its own now, and the next one of its name gets the policy from the namespace.
     catalog.rename_table("sales.renamed", "sales.old")
     catalog.rename_table("staging.renamed", "sales.renamed")
+
+
+def test_a_clone_is_governed_despite_a_result_with_an_unknown_input(lake, tmp_path):
+    name, catalog = lake.warehouse()
+    is_governed = closed_to_colleagues(lake, name)
+    catalog.create_namespace("staging")
+    create(catalog, 1, name="staging.pay")
+    lake.weft("snapshot", "create", f"{name}@then")
+    lake.weft("policy", "attach", name, f"/{name}/sales")
+    lake.weft("volume", "clone", f"{name}@then", f"{name}-killed")
+    catalog.rename_table("staging.pay", "sales.pay")
+
+    (tmp_path / "weights").write_text("1")
+    lake.weft("volume", "create", f"{name}-models")
+    lake.weft("model", "publish", tmp_path / "weights", f"/{name}-models/m", "--input", "file:///data/rows.csv")
+    try:
+        lake.weft("volume", "clone", f"{name}@then", f"{name}-clone")
+        assert "exists" in failure("volume", "clone", f"{name}@then", f"{name}-killed")
+    finally:
+        lake.weft("volume", "delete", f"{name}-models", "--yes", "--now", "--discard-releases")
+    assert is_governed(f"/{name}-clone/staging/pay") and is_governed(f"/{name}-killed/staging/pay")
 
 
 def test_a_governor_who_may_not_list_the_volume_covers_each_nights_table(lake, tmp_path):

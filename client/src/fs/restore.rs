@@ -123,7 +123,7 @@ impl Fs {
         let mut place = PathBuf::from("/");
         for (name, dir) in names.iter().zip(&chain[1..]) {
             place.push(path_of(name.as_bytes()));
-            if job.is_in_place && Box::pin(job.bypasses_namespace(dir, &place, &place)).await.map_err(at(path))? {
+            if job.is_in_place && Box::pin(job.bypasses_namespace(dir, &place, Ino::ROOT)).await.map_err(at(path))? {
                 return Err(Error::new(path, Refusal::Invalid { why: CLOSED_TABLE.into() }));
             }
         }
@@ -377,8 +377,7 @@ impl Job<'_> {
 
     /// As [`Job::restore`], for an entry that the caller has not named.
     async fn restore_below(&self, item: Item) -> Result<Option<Dir>> {
-        let target = Path::new("/").join(item.path.strip_prefix(&self.root).unwrap_or(Path::new("")));
-        match Box::pin(self.bypasses_namespace(&item.source, &item.place, &target)).await {
+        match Box::pin(self.bypasses_namespace(&item.source, &item.place, item.parent)).await {
             Ok(true) => {
                 let original = self.root.join(item.place.strip_prefix("/").unwrap_or(&item.place));
                 self.refused.lock().push((original, CLOSED_TABLE));

@@ -13,10 +13,13 @@ use weft_dataops::locate::has_public_path;
 use weft_dataops::promotion::{self, Promoted};
 
 use super::usage;
-use super::volume::{VolumeJson, default_junction, guard_releases, held_releases, with_junction_hint};
+use super::volume::{
+    VolumeJson, default_junction, guard_releases, held_releases, with_junction_hint, without_junction,
+};
 use crate::args::{ConnectArgs, SnapshotName};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
+use crate::interrupt::uninterrupted;
 use crate::path::ClusterPath;
 use crate::{human, output, system};
 
@@ -92,19 +95,37 @@ pub(super) async fn create(
     let place = OptionFuture::from(at.map(|at| client.resolve_parent(&root, at.as_bytes()))).await;
     let place = place.transpose().doing(doing)?;
 
-    let made = client.clone_volume(source, snapshot, name, None).await.doing(doing)?;
-    let governed = promotion::govern_clone(&Fs::new(client.clone(), system::cred()), &made, source).await;
+    let made = uninterrupted(create_governed(source, snapshot, name, doing)).await?;
+    super::governance::tenant::allocate(client, made.info().tenant).await;
+
+    if let Some(place) = place {
+        let slot = SlotRef { space: made.info().space, slot: made.info().slot };
+        let attached = place.volume.create_junction(&root, place.parent, place.name, slot).await;
+        attached.doing(doing).map_err(|failure| without_junction(failure, name))?;
+    }
+    Ok(made)
+}
+
+async fn create_governed(source: &Volume, snapshot: &Snapshot, name: &str, doing: &str) -> Result<Volume, Failure> {
+    let client = source.client();
+    let fs = Fs::new(client.clone(), system::cred());
+
+    let made = client.clone_volume(source, snapshot, name, None).await;
+    // An earlier attempt may have been killed, or have lost its reply.
+    if made.is_err()
+        && let Ok(earlier) = client.volume(name).await
+        && earlier.info().origin.is_some_and(|origin| origin.volume == source.id() && origin.epoch == snapshot.epoch)
+    {
+        promotion::govern_clone(&fs, &earlier, source).await.doing(doing)?.into_iter().for_each(output::note);
+    }
+    let made = made.doing(doing)?;
+
+    let governed = promotion::govern_clone(&fs, &made, source).await;
     if governed.is_err() {
         let removed = client.delete_volume(name).await;
         removed.doing(format!("delete the new volume {name}, whose tables lack their policies"))?;
     }
     governed.doing(doing)?.into_iter().for_each(output::note);
-    super::governance::tenant::allocate(client, made.info().tenant).await;
-
-    if let Some(place) = place {
-        let slot = SlotRef { space: made.info().space, slot: made.info().slot };
-        with_junction_hint(place.volume.create_junction(&root, place.parent, place.name, slot).await, name, doing)?;
-    }
     Ok(made)
 }
 

@@ -252,7 +252,21 @@ pub(crate) async fn after_attaching(fs: &Fs, name: &str, orphans: Orphans) -> Re
 
     // This search may be interrupted, and it misses the retired versions that endpoints still serve.
     Box::pin(fs.client().govern(Change::MarkUncovered { policy: name.into() })).await?;
-    let done = cover(fs, name, orphans).await?;
+    notes_on(fs, name, cover(fs, name, orphans).await?).await
+}
+
+/// As [`after_attaching`], where no governor has asked for the attachment. It leaves the status, and the decision on orphans,
+/// to the cluster's own search.
+pub(crate) async fn after_attaching_unasked(fs: &Fs, name: &str) -> Result<Vec<String>> {
+    if !is_strict(fs, name).await? {
+        return Ok(Vec::new());
+    }
+
+    Box::pin(fs.client().govern(Change::MarkUncovered { policy: name.into() })).await?;
+    notes_on(fs, name, restrict_derived(fs, name, Orphans::Skip, None).await?).await
+}
+
+async fn notes_on(fs: &Fs, name: &str, done: Coverage) -> Result<Vec<String>> {
     done.check().map_err(|error| Error::Conflict(format!("policy {name} is attached, but {error}")))?;
     let done = other_sites::warn(fs, name, false, done).await?;
     let covered = done.covered.iter().map(|each| format!("{} now inherits it from {}", each.path, each.input));

@@ -8,7 +8,7 @@ use weft_client::{Epoch, Volume};
 use weft_core::access::guard::tables::{TableLink, TableSearch};
 
 use crate::error::{At, Error, Result};
-use crate::governance::strict::{Orphans, after_attaching};
+use crate::governance::strict::after_attaching_unasked;
 use crate::path::{is_within, overlap};
 
 /// Paths in a volume, with their policies.
@@ -48,7 +48,7 @@ pub(crate) async fn keep_governed(fs: &Fs, new: &Volume, epoch: Option<Epoch>, f
     }
 
     for policy in policies {
-        notes.extend(Box::pin(after_attaching(fs, &policy, Orphans::Fail)).await?);
+        notes.extend(Box::pin(after_attaching_unasked(fs, &policy)).await?);
     }
     Ok(notes)
 }

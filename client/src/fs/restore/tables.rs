@@ -25,8 +25,8 @@ impl Job<'_> {
     }
 
     /// Whether the copy of a directory would show a table to someone whom its namespace keeps out. `place` is its path
-    /// in the snapshot, and `target` that of the copy in the volume.
-    pub(super) async fn bypasses_namespace(&self, source: &Attr, place: &Path, target: &Path) -> Result<bool> {
+    /// in the snapshot, and `above` a directory that will hold the copy.
+    pub(super) async fn bypasses_namespace(&self, source: &Attr, place: &Path, above: Ino) -> Result<bool> {
         if source.kind != Kind::Directory || !self.may_be_shared(source) {
             return Ok(false);
         }
@@ -35,8 +35,7 @@ impl Job<'_> {
         let Some(namespace) = namespace_of(dir, &self.document(pointer.ino).await?) else { return Ok(false) };
 
         let copy = self.restricted(source.clone()).await?;
-        let is_bypassed = |gate: &&Path| !place.starts_with(gate) && !target.starts_with(gate);
-        let gates: Vec<&Path> = Path::new(&namespace).ancestors().take_while(is_bypassed).collect();
+        let gates: Vec<&Path> = Path::new(&namespace).ancestors().take_while(|gate| !place.starts_with(gate)).collect();
         // From the top, since the caller may be kept out too.
         for gate in gates.into_iter().rev() {
             let gate = gate.to_string_lossy();
@@ -45,6 +44,11 @@ impl Job<'_> {
                 None => None,
             };
             let now = self.descend(&self.now, Ino::ROOT, &gate).await?;
+            if let Some(now) = &now
+                && self.is_within(above, now.ino).await?
+            {
+                continue;
+            }
 
             // One that is missing comes back as the snapshot has it.
             if now.or(then).is_some_and(|gate| keeps_out_a_reader(&gate, &copy)) {
@@ -52,6 +56,13 @@ impl Job<'_> {
             }
         }
         Ok(false)
+    }
+
+    async fn is_within(&self, mut dir: Ino, top: Ino) -> Result<bool> {
+        while dir != top && dir != Ino::ROOT {
+            dir = self.now.getattr(&self.fs.cred, dir).await?.parent;
+        }
+        Ok(dir == top)
     }
 
     async fn descend(&self, volume: &Volume, from: Ino, path: &str) -> Result<Option<Attr>> {
