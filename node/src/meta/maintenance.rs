@@ -22,7 +22,7 @@ use weft_core::view::{View, ViewError};
 use super::disk_space;
 use super::group::Group;
 use super::groups::Groups;
-use super::sessions::InodeKey;
+use super::sessions::{InodeKey, Orphan};
 
 /// Interval at which records are made durable. It bounds log replay after a crash.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(2);
@@ -102,7 +102,7 @@ async fn run_pass(group: &Arc<Group>, has_room: bool) -> Result<(), Refusal> {
     let (pending, (sessions, mut ended)) = group.read_local(|view| {
         Ok((machine::pending_behind(view, after, MAX_INODES_PER_PASS)?, group.machine().sessions(view)?))
     })?;
-    let orphans = group.read_local(|view| with_spaces(view, &pending.orphans))?;
+    let orphans = group.read_local(|view| describe(view, &pending.orphans))?;
     let due = {
         let mut table = group.sessions().lock();
         let now = Instant::now();
@@ -133,12 +133,19 @@ async fn run_pass(group: &Arc<Group>, has_room: bool) -> Result<(), Refusal> {
 }
 
 /// Leaves out the orphans of a volume that is gone.
-fn with_spaces(view: &dyn View, orphans: &[InodeKey]) -> Result<Vec<(InodeKey, SpaceId)>, ViewError> {
+fn describe(view: &dyn View, orphans: &[InodeKey]) -> Result<Vec<Orphan>, ViewError> {
     if orphans.is_empty() {
         return Ok(Vec::new());
     }
     let spaces: BTreeMap<VolumeId, SpaceId> = machine::volume_list(view)?.into_iter().collect();
-    Ok(orphans.iter().filter_map(|inode| Some((*inode, *spaces.get(&inode.0)?))).collect())
+
+    let mut found = Vec::new();
+    for &(volume, ino) in orphans {
+        if let Some(&space) = spaces.get(&volume) {
+            found.push(Orphan { inode: (volume, ino), space, was_named: machine::was_named(view, volume, ino)? });
+        }
+    }
+    Ok(found)
 }
 
 async fn run_concurrently(group: &Group, steps: impl Iterator<Item = Step>, limit: usize) -> Result<(), Refusal> {

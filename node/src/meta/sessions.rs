@@ -38,7 +38,8 @@ pub(crate) struct SessionTable {
     sessions: BTreeMap<SessionKey, Session>,
     /// The leader's own sessions. They hold nothing open and never expire.
     own: BTreeSet<SessionKey>,
-    orphans: BTreeMap<InodeKey, Orphan>,
+    /// Each with its round.
+    orphans: BTreeMap<InodeKey, (Orphan, u64)>,
     /// The rounds of this leadership. They begin at an arbitrary number, so no answer to another leader counts.
     rounds: Range<u64>,
     /// The last round with an orphan in each space.
@@ -49,10 +50,13 @@ pub(crate) struct SessionTable {
     turn: Option<Instant>,
 }
 
-#[derive(Clone, Copy)]
-struct Orphan {
-    space: SpaceId,
-    round: u64,
+/// An inode without a name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Orphan {
+    pub(crate) inode: InodeKey,
+    pub(crate) space: SpaceId,
+    /// A temporary file may be linked, opened and unlinked between two passes. It is then another orphan.
+    pub(crate) was_named: bool,
 }
 
 #[derive(Default)]
@@ -183,7 +187,7 @@ impl SessionTable {
     /// The inodes to ask a session about next.
     pub(crate) fn ask(&mut self, key: SessionKey) -> Vec<InodeKey> {
         let Some(session) = self.sessions.get_mut(&key) else { return Vec::new() };
-        let own = self.orphans.iter().filter(|(_, orphan)| orphan.space == key.1).map(|(inode, _)| *inode);
+        let own = self.orphans.iter().filter(|(_, (orphan, _))| orphan.space == key.1).map(|(inode, _)| *inode);
         session.asked = own.filter(|inode| !session.not_open.contains(inode)).take(MAX_ASKED).collect();
         session.asked.iter().copied().collect()
     }
@@ -217,16 +221,18 @@ impl SessionTable {
     }
 
     /// Reconciles the table with the sessions and orphans in the records, and returns what is due.
-    pub(crate) fn due(&mut self, now: Instant, sessions: &[SessionKey], orphans: &[(InodeKey, SpaceId)]) -> Due {
+    pub(crate) fn due(&mut self, now: Instant, sessions: &[SessionKey], orphans: &[Orphan]) -> Due {
         let Some(since) = self.since else { return Due::default() };
-        self.begin_round(orphans);
+        let round = self.begin_round(orphans);
 
         self.own.retain(|key| sessions.contains(key));
         let open: BTreeSet<SessionKey> = sessions.iter().filter(|key| !self.own.contains(key)).copied().collect();
         self.sessions.retain(|key, _| open.contains(key) || self.own.contains(key));
         for key in &open {
             let session = self.sessions.entry(*key).or_default();
-            session.not_open.retain(|inode| self.orphans.contains_key(inode));
+            let is_known = |inode: &InodeKey| self.orphans.get(inode).is_some_and(|(_, first)| *first < round);
+            session.asked.retain(is_known);
+            session.not_open.retain(is_known);
         }
 
         let mut due = Due::default();
@@ -241,27 +247,29 @@ impl SessionTable {
             }
         }
 
-        for (inode, orphan) in &self.orphans {
-            if holders.get(&orphan.space).is_none_or(|holders| holders.have_closed(inode, orphan.round)) {
+        for (inode, (orphan, round)) in &self.orphans {
+            if holders.get(&orphan.space).is_none_or(|holders| holders.have_closed(inode, *round)) {
                 due.reap.push(*inode);
             }
         }
         due
     }
 
-    fn begin_round(&mut self, found: &[(InodeKey, SpaceId)]) {
+    fn begin_round(&mut self, found: &[Orphan]) -> u64 {
         let round = self.rounds.end;
         self.rounds.end += 1;
 
         let known = std::mem::take(&mut self.orphans);
         self.latest.clear();
-        for &(inode, space) in found {
-            let orphan = known.get(&inode).copied().unwrap_or(Orphan { space, round });
-            self.orphans.insert(inode, orphan);
+        for orphan in found {
+            let first =
+                known.get(&orphan.inode).filter(|(known, _)| known == orphan).map_or(round, |(_, first)| *first);
+            self.orphans.insert(orphan.inode, (*orphan, first));
 
-            let latest = self.latest.entry(space).or_default();
-            *latest = orphan.round.max(*latest);
+            let latest = self.latest.entry(orphan.space).or_default();
+            *latest = first.max(*latest);
         }
+        round
     }
 }
 
@@ -272,7 +280,7 @@ mod tests {
     const A: SessionKey = (ClientId(1), SpaceId(1));
     const B: SessionKey = (ClientId(2), SpaceId(1));
     const FILE: InodeKey = (VolumeId(1), Ino(7));
-    const ORPHAN: (InodeKey, SpaceId) = (FILE, SpaceId(1));
+    const ORPHAN: Orphan = Orphan { inode: FILE, space: SpaceId(1), was_named: true };
 
     impl SessionTable {
         fn exchange(&mut self, key: SessionKey, now: Instant, not_open: &[InodeKey]) -> Vec<InodeKey> {
@@ -307,7 +315,7 @@ mod tests {
         let now = Instant::now();
         let mut table = SessionTable::default();
         table.lead(Some(now), 100);
-        let [closed, later] = [8, 9].map(|ino| ((VolumeId(1), Ino(ino)), SpaceId(1)));
+        let [closed, later] = [8, 9].map(|ino| Orphan { inode: (VolumeId(1), Ino(ino)), ..ORPHAN });
         assert_eq!(table.due(now, &[A, B], &[ORPHAN, closed]).reap, []);
 
         let round = table.note_open(A, 0, &[]).expect("a round");
@@ -321,12 +329,29 @@ mod tests {
         // An older client.
         let asked = table.ask(B);
         table.keep_alive(B, now, &asked);
-        assert_eq!(table.due(now, &[A, B], &[ORPHAN, closed, later]).reap, [closed.0]);
+        assert_eq!(table.due(now, &[A, B], &[ORPHAN, closed, later]).reap, [closed.inode]);
 
         assert_eq!(table.note_open(A, round + 1, &[FILE]), Some(round + 1), "it is asked until it closes the file");
-        assert_eq!(table.due(now, &[A, B], &[ORPHAN, later]).reap, [later.0]);
+        assert_eq!(table.due(now, &[A, B], &[ORPHAN, later]).reap, [later.inode]);
         assert_eq!(table.note_open(A, round + 1, &[]), None);
         assert_eq!(table.due(now, &[A, B], &[ORPHAN]).reap, [FILE]);
+    }
+
+    #[test]
+    fn an_answer_about_a_temporary_file_does_not_outlast_its_link() {
+        let now = Instant::now();
+        let mut table = SessionTable::default();
+        table.lead(Some(now), 0);
+        table.due(now, &[A, B], &[Orphan { was_named: false, ..ORPHAN }]);
+
+        let round = table.note_open(A, 0, &[]).expect("a round");
+        table.note_open(A, round, &[]);
+        assert_eq!(table.ask(B), [FILE]);
+        table.keep_alive(B, now, &[FILE]);
+
+        assert_eq!(table.due(now, &[A, B], &[ORPHAN]).reap, []);
+        assert_eq!(table.note_open(A, round, &[]), Some(round + 1));
+        assert_eq!(table.exchange(B, now, &[FILE]), [FILE]);
     }
 
     #[test]

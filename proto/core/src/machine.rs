@@ -403,6 +403,14 @@ pub fn pending_behind(
     Ok(PendingSteps { orphans: list(orphans)?, cuts: list(keys::cuts())? })
 }
 
+/// Whether an orphan has had a name. One that has not may get one, and so become an orphan a second time.
+///
+/// # Errors
+/// The store failed.
+pub fn was_named(view: &dyn View, volume: VolumeId, orphan: Ino) -> Result<bool, ViewError> {
+    Ok(records::get(view, &keys::orphan(volume, orphan))?.unwrap_or(true))
+}
+
 /// [`pending`] with the maximum limit.
 ///
 /// # Errors
