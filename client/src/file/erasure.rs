@@ -1,4 +1,5 @@
-//! Ends the reads of an open file once it is erased. Its extent map is cached, so nothing else would ask the leader.
+//! Ends the reads of an open file once it is erased, or while a policy denies them. Its extent map is cached, so nothing else
+//! would ask the leader.
 //!
 //! An erasure recalls the leases, and the reply to the next revalidation marks the space. Only from then on is a live
 //! file checked. A file in a snapshot is never revalidated, and so is always checked.

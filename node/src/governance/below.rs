@@ -13,7 +13,7 @@ use weft_core::access::principal::Principal;
 use weft_core::entry::Cred;
 use weft_core::governance::audit::Event;
 use weft_core::governance::{GovernAnswer, VolumeAsk, governs};
-use weft_core::ids::{Ino, TenantId, VolumeId};
+use weft_core::ids::{TenantId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::namespace::inode::SlotRef;
 use weft_core::namespace::labels::Guard;
@@ -142,14 +142,14 @@ impl Request<'_> {
     }
 
     /// Precedes an allowed mutation. Covers the volume of a new junction, and refuses to move a junction under a strict
-    /// policy. Returns the directories that do move under one.
-    pub(crate) async fn keep_covered(&self, group: &Group, cred: &Cred, op: &Op) -> Result<Vec<Ino>, Refusal> {
+    /// policy.
+    pub(crate) async fn keep_covered(&self, group: &Group, cred: &Cred, op: &Op) -> Result<(), Refusal> {
         let may_attach = matches!(op, Op::MakeJunction { .. } | Op::Rename { .. }) || !op.switches().is_empty();
         if self.strict.is_empty()
             || !may_attach
             || group.read_local(|view| Guard::of_volume(view, self.volume))?.is_none()
         {
-            return Ok(Vec::new());
+            return Ok(());
         }
 
         if let Op::MakeJunction { parent, name, slot } = op {
@@ -162,12 +162,12 @@ impl Request<'_> {
                     Search { enforcer: self.enforcer, map: &map, policy, user: Some(self.user), dry_run: false };
                 search.run(vec![(self.tenant(), id)]).await?;
             }
-            return Ok(Vec::new());
+            return Ok(());
         }
 
         let entering = group.read_local(|view| self.judging(view, cred, |judge| judge.entering(op)))?;
         if entering.is_empty() {
-            return Ok(Vec::new());
+            return Ok(());
         }
 
         let map = self.enforcer.map_from(self.map_version).await?;
@@ -180,7 +180,7 @@ impl Request<'_> {
                 return Err(Refusal::InUse { why });
             }
         }
-        Ok(entering.into_iter().map(|(dir, _)| dir).collect())
+        Ok(())
     }
 }
 

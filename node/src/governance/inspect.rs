@@ -260,8 +260,11 @@ impl Request<'_> {
                 Ok(GovernAnswer::Done)
             }
             VolumeAsk::CheckOpenFile { epoch, file, is_sealed, version } => {
-                let check =
-                    |view: &dyn View| guard::check_open_file(view, self.volume, epoch, file, is_sealed, version);
+                let check = |view: &dyn View| {
+                    let found = guard::check_open_file(view, self.volume, epoch, file, is_sealed, version)?;
+                    let may_read = self.judging(view, cred, |judge| judge.may_read_on(epoch, file))?;
+                    Ok(if may_read { found } else { found.and(Err(Refusal::Denied)) })
+                };
                 group.read(check).await?.map(GovernAnswer::VersionOfFile)
             }
             VolumeAsk::MirrorPromotion => {

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_core::access::guard::ErasureFilter;
-use weft_core::entry::Caller;
+use weft_core::entry::{Caller, Cred};
 use weft_core::ids::Ino;
 use weft_core::namespace::labels::Guard;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
-use weft_core::namespace::restrictions::{self, RestrictionSummary};
+use weft_core::namespace::restrictions;
 use weft_core::refusal::Refusal;
 
 use super::Request;
@@ -19,7 +19,7 @@ use crate::meta::Group;
 const RECALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Request<'_> {
-    /// Decides a request for leases again once it is applied: a restriction that overtook it found no lease to recall.
+    /// Decides a request for leases again once it is applied: a restriction or a move that overtook it found no lease to recall.
     /// The client never learns of a lease that fails here, as after a lost reply.
     pub(crate) fn confirm_leases(
         &self,
@@ -35,10 +35,7 @@ impl Request<'_> {
                 return Ok(Err(refusal));
             }
 
-            let Some((space, guard)) = Guard::of_volume(view, self.volume)? else { return Ok(Ok(())) };
-            if self.strict.is_empty() && RestrictionSummary::of(view, space)?.position == 0 {
-                return Ok(Ok(()));
-            }
+            let Some((_, guard)) = Guard::of_volume(view, self.volume)? else { return Ok(Ok(())) };
             self.judge(view, &guard, &caller.cred).op(caller.client, &mut op)
         })??;
 
@@ -50,7 +47,18 @@ impl Request<'_> {
         Ok(outcome)
     }
 
-    /// Recalls the leases in trees that have moved under a strict policy. It does not wait, because the mover may return
+    /// The directories that a mutation would move under a further policy.
+    pub(crate) fn moved_under_policies(&self, group: &Group, cred: &Cred, op: &Op) -> Result<Vec<Ino>, Refusal> {
+        if !matches!(op, Op::Rename { .. }) && op.switches().is_empty() {
+            return Ok(Vec::new());
+        }
+        group.read_local(|view| match Guard::of_volume(view, self.volume)? {
+            Some((_, guard)) => self.judge(view, &guard, cred).entering_any(op),
+            None => Ok(Vec::new()),
+        })
+    }
+
+    /// Recalls the leases in trees that have moved under a policy. It does not wait, because the mover may return
     /// its own only after the reply.
     pub(crate) fn recall_moved(&self, group: &Arc<Group>, tops: Vec<Ino>) {
         if tops.is_empty() {

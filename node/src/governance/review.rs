@@ -3,6 +3,8 @@
 //! Invariant: no lease is renewed on an outdated decision. The review precedes the renewal, so a client that does not
 //! ask for one needs none: its leases expire.
 
+use std::sync::Arc;
+
 use tokio::time::Instant;
 use weft_core::broken::Bug;
 use weft_core::entry::Cred;
@@ -20,10 +22,17 @@ use crate::meta::{Group, SessionKey};
 pub(crate) struct Basis {
     /// The user's groups and roles. They also decide file permissions, so no cached answer outlasts a change of them.
     membership: (Vec<String>, Vec<String>),
-    /// The version of the rules, and the number of their grants that have ended; `None` if the leases differ in that.
-    rules: Option<(u64, usize)>,
+    /// `None` if the leases differ in that.
+    rules: Option<RulesState>,
     /// Whether the client serves guests. Only a request for a lease says so.
     has_guests: Option<bool>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct RulesState {
+    version: u64,
+    ended_grants: usize,
+    strict: Arc<[String]>,
 }
 
 /// What a renewal does to the session's leases in a guarded space.
@@ -38,7 +47,7 @@ impl Basis {
     /// The basis of a session that has got a further lease on this one.
     fn joined(self, held: Option<Basis>) -> Option<Basis> {
         let held = held.filter(|held| held.membership == self.membership)?;
-        Some(Basis { rules: self.rules.filter(|_| self.rules == held.rules), ..self })
+        Some(if self.rules == held.rules { self } else { Basis { rules: None, ..self } })
     }
 
     /// Makes this the basis of a session, and returns what its leases need for that.
@@ -58,10 +67,10 @@ impl Request<'_> {
     /// Call it before the request is decided: a grant may end in between.
     pub(crate) fn basis(&self, lease_asker: Option<&Cred>) -> Basis {
         let now = self.enforcer.clock.now().secs;
-        let ended = self.rules.grants.iter().filter(|grant| grant.until <= now).count();
+        let ended_grants = self.rules.grants.iter().filter(|grant| grant.until <= now).count();
         Basis {
             membership: (self.user.groups.clone(), self.user.roles.clone()),
-            rules: Some((self.rules.version, ended)),
+            rules: Some(RulesState { version: self.rules.version, ended_grants, strict: self.strict.clone() }),
             has_guests: lease_asker.map(Cred::is_guest),
         }
     }
@@ -138,7 +147,8 @@ mod tests {
     use super::*;
 
     fn basis(group: &str, version: u64, has_guests: Option<bool>) -> Basis {
-        Basis { membership: (vec![group.into()], Vec::new()), rules: Some((version, 0)), has_guests }
+        let rules = Some(RulesState { version, ..RulesState::default() });
+        Basis { membership: (vec![group.into()], Vec::new()), rules, has_guests }
     }
 
     #[test]

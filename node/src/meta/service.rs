@@ -294,7 +294,8 @@ impl MetaService {
             }
             with_timeout(limit, Box::pin(request.check_protection(&group, &mut caller.cred, &parsed.op))).await?;
             with_timeout(limit, Box::pin(request.screen_locks(&group, &caller.cred, &mut parsed.op))).await?;
-            moved = with_timeout(limit, Box::pin(request.keep_covered(&group, &caller.cred, &parsed.op))).await?;
+            with_timeout(limit, Box::pin(request.keep_covered(&group, &caller.cred, &parsed.op))).await?;
+            moved = request.moved_under_policies(&group, &caller.cred, &parsed.op)?;
             with_timeout(limit, Box::pin(request.admit_older_result(&group, &parsed.op))).await?;
             removals = request.removals(&group, &caller.cred, &parsed.op)?;
             events = request.change_events(&group, &caller.cred, &parsed.op);

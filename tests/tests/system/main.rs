@@ -28,6 +28,7 @@ mod kills;
 mod leaders;
 mod lifecycle;
 mod locks;
+mod lost_rights;
 mod many_files;
 mod memory;
 mod mirrors;

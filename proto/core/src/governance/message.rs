@@ -167,8 +167,8 @@ pub enum VolumeAsk {
     KeepUnshared { former: VolumeId, uids: Vec<u32>, start: Bytes },
     /// `Acls`: [those for a copy](crate::access::ended_shares::restored_acls) of an inode in a snapshot.
     RestoredAcls { epoch: Epoch, ino: Ino },
-    /// `VersionOfFile`, or a refusal if the file is erased. `version` is from an earlier answer; without it, a sealed file
-    /// whose directory is gone counts as erased if anything in its space is. It needs no permission.
+    /// `VersionOfFile`, or a refusal if the file is erased or a policy denies reading it. `version` is from an earlier answer; without it, a sealed file
+    /// whose directory is gone counts as erased if anything in its space is.
     CheckOpenFile { epoch: Option<Epoch>, file: Birth, is_sealed: bool, version: Option<Birth> },
     /// As `Inspect`, in a snapshot. Needs feature level 7.
     InspectAt { epoch: Epoch, inos: Vec<Ino> },

@@ -19,6 +19,8 @@ use crate::namespace::{records, snapshot};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 
+type PoliciesOf<'a> = &'a dyn Fn(&Place) -> Vec<String>;
+
 /// A junction that clients can follow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -71,16 +73,31 @@ impl Judge<'_> {
     /// # Errors
     /// The store failed.
     pub fn entering(&self, op: &Op) -> Result<Vec<(Ino, String)>, ViewError> {
+        self.gains(op, &|place| self.strict_of(place))
+    }
+
+    /// The directories that a mutation moves under a further policy of any kind.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn entering_any(&self, op: &Op) -> Result<Vec<Ino>, ViewError> {
+        let all = |place: &Place| place.deciding(Right::Read).into_iter().map(String::from).collect();
+        let mut dirs: Vec<Ino> = self.gains(op, &all)?.into_iter().map(|(dir, _)| dir).collect();
+        dirs.dedup();
+        Ok(dirs)
+    }
+
+    fn gains(&self, op: &Op, policies_of: PoliciesOf<'_>) -> Result<Vec<(Ino, String)>, ViewError> {
         let mut moves = Vec::new();
         if let Op::Rename { parent, name, new_parent, new_name, mode } = op {
-            moves.push(self.gained(*parent, name, *new_parent, new_name));
+            moves.push(self.gained(policies_of, *parent, name, *new_parent, new_name));
             if *mode == RenameMode::Exchange {
-                moves.push(self.gained(*new_parent, new_name, *parent, name));
+                moves.push(self.gained(policies_of, *new_parent, new_name, *parent, name));
             }
         }
         for switch in op.switches() {
             if let Source::Entry { parent, name } = &switch.source {
-                moves.push(self.gained(*parent, name, switch.parent, &switch.name));
+                moves.push(self.gained(policies_of, *parent, name, switch.parent, &switch.name));
             }
         }
 
@@ -92,13 +109,20 @@ impl Judge<'_> {
         Ok(all)
     }
 
-    fn gained(&self, parent: Ino, name: &Name, new_parent: Ino, new_name: &Name) -> Result<Vec<(Ino, String)>, Fail> {
+    fn gained(
+        &self,
+        policies_of: PoliciesOf<'_>,
+        parent: Ino,
+        name: &Name,
+        new_parent: Ino,
+        new_name: &Name,
+    ) -> Result<Vec<(Ino, String)>, Fail> {
         let Some((dir, Kind::Directory)) = self.lookup(parent, name)? else { return Ok(Vec::new()) };
-        let before = self.strict_of(&self.place(None, dir)?);
+        let before = policies_of(&self.place(None, dir)?);
 
         let to = self.place(None, new_parent)?;
         let to = to.with(self.paths_through(&to, new_name)?.into_iter().map(|(bound, _)| bound.policy));
-        let gained = self.strict_of(&to).into_iter().filter(|policy| !before.contains(policy));
+        let gained = policies_of(&to).into_iter().filter(|policy| !before.contains(policy));
         Ok(gained.map(|policy| (dir, policy)).collect())
     }
 

@@ -101,39 +101,42 @@ impl<'a> Judge<'a> {
             if !lease.shared {
                 self.write_lease(lease.dir)?;
             }
-            let place = self.place(None, lease.dir)?;
-            let with_files = place.with(self.file_policies(&place)?);
-            Ok(self.allows_strictly(&with_files, Right::Read))
+            Ok(self.may_cache(lease.dir)? && self.place(None, lease.dir)?.is_reachable(self.subject.cred))
         };
         Ok(split(decide())?.unwrap_or(false))
     }
 
-    /// A read lease also covers the directory's files, and one of those may be at the path of a strict policy.
+    /// A read lease also covers the directory's files, which may have policies that it lacks.
     pub(super) fn may_cache(&self, dir: Ino) -> Result<bool, Fail> {
         let place = self.place(None, dir)?;
-        if self.subject.cred.is_guest()
-            && !self.strict.is_empty()
-            && self.file_policies(&place)?.iter().any(|policy| self.strict.contains(policy))
-        {
+        if !self.allows_strictly(&place, Right::Read) || self.has_version_files(&place)? {
             return Ok(false);
         }
-        Ok(self.allows_strictly(&place, Right::Read))
-    }
 
-    /// The policies of the paths in a directory at which a file is, or may appear.
-    fn file_policies(&self, dir: &Place) -> Result<Vec<String>, Fail> {
         let list = self.bindings()?;
         let layers = seen(self.view, self.volume, None)?;
+        for bound in place.ways.iter().map(|way| &list[*way].bound) {
+            if bound.path.len() != place.chain.len() || self.passes(&bound.policy) {
+                continue;
+            }
 
-        let mut policies = Vec::new();
-        for bound in dir.ways.iter().map(|way| &list[*way].bound) {
-            if bound.path.len() == dir.chain.len()
-                && locate(&layers, self.volume, bound)?.is_none_or(|(_, inode)| inode.kind != Kind::Directory)
-            {
-                policies.push(bound.policy.clone());
+            let is_covered = match locate(&layers, self.volume, bound)? {
+                Some((_, inode)) => inode.kind != Kind::Directory,
+                // The user who mounted may create one under the lease.
+                None => self.subject.cred.is_guest() && self.is_strict(&bound.policy),
+            };
+            if is_covered {
+                return Ok(false);
             }
         }
-        Ok(policies)
+        Ok(true)
+    }
+
+    /// Whether an attached policy would let the caller read if it were enforced.
+    fn passes(&self, policy: &str) -> bool {
+        let Subject { user, rules, tenant, now, gateway, .. } = self.subject;
+        let decision = rules.decide(policy, tenant, user, Right::Read, now);
+        self.exclusion(policy).is_none() && (gateway || matches!(decision, Decision::Matches | Decision::Granted(_)))
     }
 
     /// The first one that is enforced.

@@ -1,6 +1,7 @@
-//! Decides whether a file that a client has open is erased. It may have been unlinked, and its directories removed.
+//! Decides whether a file that a client has open is erased, or closed by a policy. It may have been unlinked, and its directories removed.
 
-use super::{ErasureFilter, seen, split};
+use super::{ErasureFilter, Judge, seen, split};
+use crate::governance::Right;
 use crate::governance::hints::Birth;
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::namespace::fail::Fail;
@@ -45,6 +46,18 @@ pub fn check_open_file(
     let tree = chain.iter().take_while(|(_, inode)| inode.flags().has(Flags::SEALED)).last();
     let ledger = chain.iter().find(|(_, inode)| inode.flags().has(Flags::LEDGER));
     Ok(Ok(tree.map(|(ino, top)| (Birth { ino: *ino, time: top.btime }, ledger.map_or(top.parent, |(at, _)| *at)))))
+}
+
+impl Judge<'_> {
+    /// Whether the policies still let the caller read an open file. As in POSIX, its permissions count only at the open.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn may_read_on(&self, epoch: Option<Epoch>, file: Birth) -> Result<bool, ViewError> {
+        let Ok(place) = split(self.place(epoch, file.ino))? else { return Ok(true) };
+        let is_placed = reaches_root(&place.chain) && place.inode().btime == file.time;
+        Ok(!is_placed || self.allows(&place, Right::Read))
+    }
 }
 
 /// Whether it is a file of a version whose directories have been removed.

@@ -1,0 +1,54 @@
+//! A mount stops serving what it has cached or open once a policy denies it.
+
+use std::fs::{self, File};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+
+use weft_tests::{Cluster, wait_for};
+
+#[test]
+#[ignore = "system tier: needs a mount"]
+fn no_cache_or_open_file_outlasts_the_right_to_read() {
+    let mut cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        "weft user add anna --uids '*' --out anna; weft volume create v; weft mkdir -p /v/{data,path,closed,top/a/b}
+         weft policy create data --strict --read 'r:admin | u:anna' --write 'r:admin | u:anna'
+         weft policy create path --read 'r:admin | u:anna' --write r:admin
+         weft policy create closed --read r:admin --write r:admin
+         for name in data path closed; do weft policy attach $name /v/$name; done
+         weft rm -r /v/path; for file in data/file path top/a/b/file; do echo rows | weft put -q - /v/$file; done
+         weft model publish weft:/v/data /v/model; weft model annotate /v/model@1 --tag secret; weft snapshot create v@then",
+    );
+
+    let mount = cluster.mount_as(Some(&admin.directory.join("anna")));
+    let top = mount.path.join("v");
+    let moved = File::open(top.join("top/a/b")).unwrap();
+    let cached = [
+        top.join("model/.staging/annotations-1.jsonl"),
+        format!("/proc/thread-self/fd/{}/file", moved.as_raw_fd()).into(),
+    ];
+    let names = ["data/file", "path", "model/1/file", ".snapshot/then/data/file"];
+    let open = names.map(|name| File::open(top.join(name)).unwrap());
+    for _ in 0..20 {
+        for path in &cached {
+            assert!(!fs::read(path).unwrap().is_empty());
+        }
+        for file in &open {
+            file.read_exact_at(&mut [0], 0).unwrap();
+        }
+    }
+
+    admin.run("weft mv /v/top /v/closed/top");
+    wait_for("the denial in the moved directory", || fs::read(&cached[1]).is_err());
+
+    // Anna may still write.
+    admin.run("weft policy set data --read r:admin; weft policy set path --read r:admin");
+    wait_for("the denial of the annotations", || fs::read(&cached[0]).is_err());
+    for (name, file) in names.iter().zip(&open) {
+        wait_for(&format!("the denial of {name}"), || file.read_at(&mut [0], 0).is_err());
+    }
+
+    admin.run("weft policy set data --read 'r:admin | u:anna'");
+    wait_for("the return of the right", || open[0].read_at(&mut [0], 0).is_ok());
+}
