@@ -122,6 +122,8 @@ pub async fn fingerprint(volume: &Volume) -> Result<u32, Error> {
     // An evenly spaced sample, the same each time.
     for (ino, size) in files.iter().step_by((files.len() / READ).max(1)) {
         let file = volume.open(&cred, *ino, true, false).await?;
+        // In a clone, the read would change the next fingerprint.
+        file.keep_atime();
         sum.update(&file.read_at(0, *size as usize).await?);
     }
     Ok(sum.finalize())
