@@ -236,6 +236,10 @@ impl Servers for Grpc {
         self.has_fences() && !self.as_gateway.load(Ordering::Relaxed)
     }
 
+    fn channel(&self, addr: &str) -> Option<Channel> {
+        Some(self.node(addr).ok()?.calls.clone())
+    }
+
     fn origins(&self) -> Option<&Origins> {
         Some(&self.origins)
     }

@@ -198,6 +198,10 @@ pub(crate) trait Servers: Send + Sync + 'static {
     fn reports_reads(&self) -> bool {
         false
     }
+    /// The shared connection for small calls to a node, if there is one.
+    fn channel(&self, _addr: &str) -> Option<tonic::transport::Channel> {
+        None
+    }
     /// The origins that requests to volumes state.
     fn origins(&self) -> Option<&Origins> {
         None

@@ -245,7 +245,10 @@ impl Shared {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let channel = link::channel(self.parts.dial.clone(), addr)
+        let channel = self
+            .servers
+            .channel(addr)
+            .map_or_else(|| link::channel(self.parts.dial.clone(), addr), Ok)
             .map_err(|error| Refusal::Invalid { why: format!("invalid address {addr}: {error}") })?;
         let site = SiteClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT);
         match tokio::time::timeout(call.wait, ask(site)).await {

@@ -4,6 +4,7 @@
 mod chunks;
 mod clocks;
 mod common;
+mod connections;
 mod governance;
 mod leases;
 mod links;
