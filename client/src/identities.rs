@@ -86,6 +86,32 @@ pub struct Caller {
     /// The user's name or, in a plaintext cluster, its uid.
     pub name: String,
     _session: Option<Arc<Session>>,
+    key: Arc<KeyInUse>,
+}
+
+/// The key of a running request.
+struct KeyInUse {
+    gateway: Client,
+    id: String,
+    asked: Mutex<Instant>,
+}
+
+impl Caller {
+    /// Fails with [`Refusal::Denied`] if the key has been revoked or has expired. A long transfer calls it for each piece,
+    /// and it asks the cluster every few seconds.
+    pub async fn confirm_key(&self) -> Result<()> {
+        let now = Instant::now();
+        if now < *self.key.asked.lock() + KEY_TTL {
+            return Ok(());
+        }
+
+        match Box::pin(self.key.gateway.look_up_key(&self.key.id)).await {
+            Ok(_) => *self.key.asked.lock() = now,
+            Err(Error::Refused(Refusal::NoEntry)) => return Err(Refusal::Denied.into()),
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
 }
 
 /// Caches access keys and their users' connections. Calls fail with [`Refusal::NoEntry`] for an invalid key.
@@ -194,7 +220,9 @@ impl Identities {
         let pid = client.shared.servers.origins().map_or(0, |origins| origins.tag(origin.to_string()));
         client.origin_tag = pid;
 
-        Ok(Caller { fs: Fs::new(client, Cred { umask: UMASK, pid, ..key.cred.clone() }), name, _session: session })
+        let fs = Fs::new(client, Cred { umask: UMASK, pid, ..key.cred.clone() });
+        let key = KeyInUse { gateway: self.own.client().clone(), id: id.into(), asked: Mutex::new(known.asked) };
+        Ok(Caller { fs, name, _session: session, key: Arc::new(key) })
     }
 
     /// No request waits for this. If it fails, the key's next lookup finds it due again.

@@ -9,7 +9,7 @@ use http::{HeaderValue, Method, Response, StatusCode, header};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::{JoinError, JoinHandle};
 use weft_client::{Caller, Kind, Refusal, Resources, fs};
-use weft_listener::start_download;
+use weft_listener::{for_caller, start_download};
 
 use crate::call::Call;
 use crate::error::{Cause, Error, Result};
@@ -30,6 +30,7 @@ static SPARE_PIECES: LazyLock<Semaphore> =
 /// Writes the body to a file, shows it to `inspect` in order, and returns its size. The caller closes the file.
 pub(crate) async fn receive(
     call: &mut Call,
+    caller: &Caller,
     file: &weft_client::File,
     inspect: &mut (dyn FnMut(&[u8]) + Send),
 ) -> Result<u64> {
@@ -47,6 +48,7 @@ pub(crate) async fn receive(
         size += piece.bytes.len() as u64;
         inspect(&piece.bytes);
         async move {
+            caller.confirm_key().await?;
             file.write_at(offset, piece.bytes.clone()).await?;
             file.flush().await?;
             drop(piece);
@@ -94,10 +96,9 @@ pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str, hash: Opt
     }
     let Range { start, end } = range.unwrap_or(0..size);
 
-    // The user's connection must outlive the download.
-    let source = (file.handle().clone(), caller.clone(), path.to_string());
+    let source = (file.handle().clone(), path.to_string());
     let read = move |offset: u64| {
-        let (file, _caller, path) = source.clone();
+        let (file, path) = source.clone();
         async move {
             let len = DOWNLOAD_PIECE_BYTES.min(end - offset) as usize;
             let cause = match file.read_at(offset, len).await {
@@ -111,7 +112,7 @@ pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str, hash: Opt
 
     let sent = if call.head.method == Method::HEAD { 0..0 } else { start..end };
     let pieces = read_ahead(sent.step_by(DOWNLOAD_PIECE_BYTES as usize).map(read), &SPARE_PIECES);
-    let body = start_download(pieces.boxed()).await?;
+    let body = start_download(for_caller(caller.clone(), path.into(), pieces.boxed())).await?;
 
     Ok(response.header(header::CONTENT_LENGTH, end - start).body(body).expect("the headers are valid"))
 }

@@ -46,7 +46,7 @@ pub(crate) struct User {
     pub(crate) fs: Option<Fs>,
     notice: Arc<Mutex<Option<Notice>>>,
     /// Keeps the user's connection open.
-    _caller: Option<Caller>,
+    pub(crate) caller: Option<Caller>,
 }
 
 impl User {
@@ -197,7 +197,7 @@ async fn find_user(
     }
 
     let Some((identities, key)) = app.identities.as_ref().zip(session.key.as_ref()) else {
-        return Ok(Some(User { session, fs: Some(app.own.clone()), notice: Arc::default(), _caller: None }));
+        return Ok(Some(User { session, fs: Some(app.own.clone()), notice: Arc::default(), caller: None }));
     };
 
     let caller = match timeout(patience, identities.caller_via(key, "console", address)).await {
@@ -207,7 +207,7 @@ async fn find_user(
     };
 
     let fs = caller.as_ref().map(|caller| caller.fs.clone());
-    Ok(Some(User { session, fs, notice: Arc::default(), _caller: caller }))
+    Ok(Some(User { session, fs, notice: Arc::default(), caller }))
 }
 
 async fn find_session(app: &App, headers: &HeaderMap, patience: Duration) -> Result<Option<Arc<Session>>, Error> {

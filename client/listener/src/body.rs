@@ -1,11 +1,13 @@
 //! The body of a download.
 
+use std::path::PathBuf;
+
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
-use weft_client::fs;
+use weft_client::{Caller, fs};
 
 use crate::http::{Body, BoxError};
 
@@ -16,6 +18,19 @@ pub async fn start_download(mut pieces: BoxStream<'static, fs::Result<Bytes>>) -
 
     let frames = stream::iter([Ok(first)]).chain(pieces).map_ok(Frame::data).map_err(BoxError::from);
     Ok(Body::new(StreamBody::new(frames)))
+}
+
+/// Ends the download of `path` when the user's key does. It also keeps the user's connection open until then.
+pub fn for_caller(
+    caller: Caller,
+    path: PathBuf,
+    pieces: BoxStream<'static, fs::Result<Bytes>>,
+) -> BoxStream<'static, fs::Result<Bytes>> {
+    Box::pin(stream::try_unfold((caller, path, pieces), |(caller, path, mut pieces)| async move {
+        let Some(piece) = pieces.try_next().await? else { return Ok(None) };
+        caller.confirm_key().await.map_err(|cause| fs::Error::new(&path, cause))?;
+        Ok(Some((piece, (caller, path, pieces))))
+    }))
 }
 
 #[cfg(test)]

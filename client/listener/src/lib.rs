@@ -14,7 +14,7 @@ mod proxies;
 mod socket;
 mod tls;
 
-pub use crate::body::start_download;
+pub use crate::body::{for_caller, start_download};
 pub use crate::http::{Body, BoxError, Service, Status, check_cluster, metrics_page, text};
 pub use crate::listener::{Connection, Drain, Limits, Listener, Stream};
 pub use crate::proxies::{DirectPeer, Network};

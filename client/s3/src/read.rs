@@ -9,7 +9,7 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use s3s::dto::{ETag, ETagCondition, StreamingBlob, Timestamp};
 use s3s::{Body, S3Result, s3_error};
-use weft_client::{Attr, Error, File, Kind};
+use weft_client::{Attr, Caller, Error, File, Kind};
 
 use crate::bucket::Bucket;
 use crate::checksum::{Algorithm, Checksums};
@@ -132,8 +132,8 @@ impl Object {
         Ok(Checksums::from([(algorithm.header(), sum)]))
     }
 
-    /// `held` lives as long as the body does.
-    pub(crate) async fn body(self, range: Range<u64>, held: impl Send + 'static) -> S3Result<StreamingBlob> {
+    /// The body keeps the caller's connection open, and ends with its key.
+    pub(crate) async fn body(self, range: Range<u64>, caller: Caller) -> S3Result<StreamingBlob> {
         let Some(file) = self.file else {
             return Ok(Body::from(self.computed.slice(range.start as usize..range.end as usize)).into());
         };
@@ -145,9 +145,9 @@ impl Object {
         // Until the response begins, a failure can still be told with its cause.
         let mut rest = Box::pin(pieces(file, range, Audit::Read));
         let first = rest.try_next().await.s3()?;
-        let frames = stream::iter(first.map(Ok)).chain(rest).map_ok(move |piece| {
-            let _ = &held;
-            Frame::data(piece)
+        let frames = stream::iter(first.map(Ok)).chain(rest).and_then(move |piece| {
+            let caller = caller.clone();
+            async move { caller.confirm_key().await.map(|()| Frame::data(piece)) }
         });
         Ok(Body::http_body_unsync(StreamBody::new(frames)).into())
     }

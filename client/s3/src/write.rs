@@ -114,6 +114,7 @@ impl Bucket {
         let mut offset = 0;
         loop {
             let piece = content.next().await?;
+            self.caller.confirm_key().await.s3()?;
             let large = piece.clone().filter(|piece| buffer.is_empty() && piece.len() >= WRITE_BYTES);
             if large.is_none() {
                 buffer.extend_from_slice(piece.as_deref().unwrap_or_default());

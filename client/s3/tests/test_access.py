@@ -7,6 +7,7 @@ import time
 
 import pytest
 import urllib3
+from botocore.exceptions import BotoCoreError
 from conftest import Gateway, keys, new_key, read, status, weft
 
 
@@ -120,10 +121,18 @@ def test_revoked_keys_and_users_are_refused(gateway, tmp_path):
     clients = [gateway.client(each) for each in made]
     assert [status(client.list_buckets) for client in clients] == [200, 200]
     assert status(gateway.client(made[0] | {"secret_key": "wrong"}).list_buckets) == 403
+
+    target = {"Bucket": "revoked", "Key": "large"}
+    clients[0].create_bucket(Bucket="revoked")
+    clients[0].put_object(**target, Body=bytes(64 << 20))
+    download = clients[0].get_object(**target)["Body"]
+
     weft("key", "revoke", made[0]["access_key"])
     weft("user", "revoke", "bert")
     time.sleep(5)
     assert [status(client.list_buckets) for client in clients] == [403, 403]
+    with pytest.raises(BotoCoreError):
+        download.read()
 
 
 def test_a_policy_holds(gateway, tmp_path):

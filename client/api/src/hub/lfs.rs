@@ -84,7 +84,7 @@ pub(super) async fn receive(server: &Server, call: &mut Call, route: &Route<'_>)
 
     let handle = file.handle().clone();
     let mut hasher = digest::Context::new(&digest::SHA256);
-    let size = transfer::receive(call, &handle, &mut |piece| hasher.update(piece)).await?;
+    let size = transfer::receive(call, &repo.caller, &handle, &mut |piece| hasher.update(piece)).await?;
 
     let hash: String = hasher.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     if size != object.size || hash != object.oid {

@@ -29,7 +29,7 @@ pub(super) async fn answer(store: &Tracking, caller: &Caller, call: &mut Call, p
             fs.create_dir_all(target.rsplit_once('/').map_or("/", |(dir, _)| dir)).await?;
 
             let file = fs.create_atomic(&target).await?;
-            let received = transfer::receive(call, &file.handle().clone(), &mut |_| {}).await;
+            let received = transfer::receive(call, caller, &file.handle().clone(), &mut |_| {}).await;
             received.map_err(|error| error.cause.with(format!("{target}: {}", error.message)))?;
             file.close().await?;
         }

@@ -13,7 +13,7 @@ use futures::StreamExt;
 use maud::{Markup, html};
 use weft_client::fs::{self, Fs};
 use weft_client::{Dirent, Flags, Ino, Kind, Name, Refusal, Resolved};
-use weft_listener::start_download;
+use weft_listener::{for_caller, start_download};
 
 use super::{path_of, preview, sharing};
 use crate::auth::User;
@@ -189,13 +189,17 @@ pub(crate) async fn raw(Extension(user): Extension<User>, Extension(fs): Extensi
         (CONTENT_LENGTH, size.to_string()),
     ];
 
-    // The user's connection must outlive the download. If the file shrinks, the listener finds the body too short.
-    let pieces = futures::stream::try_unfold((file, 0, user), move |(mut file, offset, user)| async move {
+    // If the file shrinks, the listener finds the body too short.
+    let pieces = futures::stream::try_unfold((file, 0), move |(mut file, offset)| async move {
         let piece = file.read_at(offset, PIECE_BYTES.min(size - offset) as usize).await?;
         let next = offset + piece.len() as u64;
-        Ok::<_, fs::Error>((next > offset).then_some((piece, (file, next, user))))
+        Ok::<_, fs::Error>((next > offset).then_some((piece, (file, next))))
     });
-    let body = start_download(pieces.boxed()).await?;
+    let pieces = match user.caller {
+        Some(caller) => for_caller(caller, path.clone(), pieces.boxed()),
+        None => pieces.boxed(),
+    };
+    let body = start_download(pieces).await?;
 
     Ok((headers, Body::new(body)).into_response())
 }
