@@ -1,6 +1,6 @@
 //! Where the names of Iceberg tables lead, and policies on those places. The volumes may be deleted.
 
-use weft_core::access::guard::tables::{TableLink, TablePage, TableSearch};
+use weft_core::access::guard::tables::{TableLink, TableSearch};
 use weft_core::entry::Cred;
 use weft_core::governance::{GovernAnswer, VolumeAsk};
 use weft_core::ids::Epoch;
@@ -101,20 +101,17 @@ impl Client {
         let mut all = Vec::new();
         let mut later = None;
         let mut left = vec![first];
-        while let Some(mut search) = left.pop() {
-            let TablePage { tables, below, next, later: of_page, .. } =
-                match volume.ask(cred, VolumeAsk::Tables(search.clone())).await {
-                    Ok(GovernAnswer::Tables(page)) => page,
-                    Ok(_) => return Err(unexpected()),
-                    Err(error) if later.is_none() && is_too_new(&error) => break,
-                    Err(error) => return Err(error),
-                };
+        while let Some(search) = left.pop() {
+            let page = match volume.ask(cred, VolumeAsk::Tables(search.clone())).await {
+                Ok(GovernAnswer::Tables(page)) => page,
+                Ok(_) => return Err(unexpected()),
+                Err(error) if later.is_none() && is_too_new(&error) => break,
+                Err(error) => return Err(error),
+            };
 
-            all.extend(tables);
-            later.get_or_insert(of_page);
-            left.extend(below.iter().map(|path| TableSearch::new(search.epoch, path)));
-            search.after = next;
-            left.extend(search.after.is_some().then_some(search));
+            left.extend(page.further(&search));
+            later.get_or_insert(page.later);
+            all.extend(page.tables);
         }
         Ok((all, later.flatten()))
     }

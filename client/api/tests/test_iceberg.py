@@ -394,12 +394,17 @@ def test_a_table_that_keeps_its_namespace_keeps_its_own_shares(lake, tmp_path):
     assert table.location().endswith("sales/pay") and not may_read(lake, key, name, "sales/pay")
 
 
-def test_a_restore_leads_no_name_out_of_a_closed_namespace(lake):
+def snapshot_of_an_outlying_table(lake):
     name, catalog = lake.warehouse()
     catalog.create_namespace("staging")
     create(catalog, 1, name="staging.pay")
     register_as(catalog, "staging.pay", "sales.pay")
     lake.weft("snapshot", "create", f"{name}@then")
+    return name, catalog
+
+
+def test_a_restore_leads_no_name_out_of_a_closed_namespace(lake):
+    name, catalog = snapshot_of_an_outlying_table(lake)
     catalog.rename_table("sales.pay", "sales.other")
     catalog.rename_table("sales.other", "sales.pay").append(rows(2))
     lake.weft("share", f"/{name}/sales", "--with", "others", "--remove")
@@ -438,11 +443,7 @@ def test_a_restore_names_each_table_that_it_leaves_out(lake):
 
 
 def test_a_restore_brings_back_an_outlying_table_of_an_open_namespace(lake):
-    name, catalog = lake.warehouse()
-    catalog.create_namespace("staging")
-    create(catalog, 1, name="staging.pay")
-    register_as(catalog, "staging.pay", "sales.pay")
-    lake.weft("snapshot", "create", f"{name}@then")
+    name, catalog = snapshot_of_an_outlying_table(lake)
     catalog.drop_table("sales.pay")
     lake.weft("rm", "-r", f"/{name}/staging/pay")
 
@@ -519,7 +520,6 @@ def test_a_clone_is_governed_despite_a_result_with_an_unknown_input(lake, tmp_pa
     create(catalog, 1, name="staging.pay")
     lake.weft("snapshot", "create", f"{name}@then")
     lake.weft("policy", "attach", name, f"/{name}/sales")
-    lake.weft("volume", "clone", f"{name}@then", f"{name}-killed")
     catalog.rename_table("staging.pay", "sales.pay")
 
     (tmp_path / "weights").write_text("1")
@@ -527,10 +527,9 @@ def test_a_clone_is_governed_despite_a_result_with_an_unknown_input(lake, tmp_pa
     lake.weft("model", "publish", tmp_path / "weights", f"/{name}-models/m", "--input", "file:///data/rows.csv")
     try:
         lake.weft("volume", "clone", f"{name}@then", f"{name}-clone")
-        assert "exists" in failure("volume", "clone", f"{name}@then", f"{name}-killed")
     finally:
         lake.weft("volume", "delete", f"{name}-models", "--yes", "--now", "--discard-releases")
-    assert is_governed(f"/{name}-clone/staging/pay") and is_governed(f"/{name}-killed/staging/pay")
+    assert is_governed(f"/{name}-clone/staging/pay")
 
 
 def test_a_governor_who_may_not_list_the_volume_covers_each_nights_table(lake, tmp_path):

@@ -9,8 +9,6 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::failure::{Doing, Failure};
 use crate::system;
 
-static UNINTERRUPTED: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-
 /// The signals that ask the process to stop.
 pub(crate) struct Interrupts {
     ctrl_c: Signal,
@@ -41,26 +39,11 @@ impl Interrupts {
 /// Runs a command to completion, or drops its future on an interrupt.
 pub(crate) async fn until_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let mut interrupts = Interrupts::take()?;
-    let interrupted = async {
-        interrupts.next().await;
-        tokio::select! {
-            biased;
-            _ = UNINTERRUPTED.lock() => {}
-            () = interrupts.next() => {}
-        }
-    };
-
     tokio::select! {
         biased;
-        () = interrupted => Err(Failure::interrupted()),
+        () = interrupts.next() => Err(Failure::interrupted()),
         result = work => result,
     }
-}
-
-/// Runs steps that belong together. [`until_interrupted`] waits for them, unless it gets a second signal.
-pub(crate) async fn uninterrupted<T>(steps: impl Future<Output = T>) -> T {
-    let _running = UNINTERRUPTED.lock().await;
-    steps.await
 }
 
 /// Records non-fatal failures, so that the command still exits with code 1.

@@ -70,12 +70,6 @@ pub async fn roll_back(
     complete(fs, promotion, notes).await
 }
 
-/// Gives the tables of a new clone the policies that they have in its origin, where they may have moved since the snapshot.
-/// Returns notes.
-pub async fn govern_clone(fs: &Fs, clone: &Volume, origin: &Volume) -> Result<Vec<String>> {
-    Box::pin(keep_governed(fs, clone, None, origin)).await
-}
-
 async fn complete(fs: &Fs, promotion: Promotion, mut notes: Vec<String>) -> Result<Promoted> {
     if promotion.settings == SwappedSettings::Schedules {
         notes.push(QUOTAS_KEPT.into());

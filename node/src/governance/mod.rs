@@ -7,6 +7,7 @@ mod archive;
 mod attach;
 mod below;
 mod catalog;
+mod clones;
 mod comments;
 mod confine;
 mod contents;

@@ -459,6 +459,7 @@ impl Components {
         let Components { settings, node_state, site, .. } = self;
 
         tasks.spawn(heartbeat::follow_group(groups.clone(), self.map.clone(), tasks.stop_signal()));
+        node_state.enforcer.get_or_init(|| Arc::downgrade(&enforcer));
         tasks.spawn(control::run_groups(groups.clone(), node_state.clone(), tasks.stop_signal()));
         tasks.spawn(governance::run(enforcer, groups.clone(), tasks.stop_signal()));
         tasks.spawn(compact::run(groups.clone(), self.peers.clone(), new_client(site.clone()), tasks.stop_signal()));

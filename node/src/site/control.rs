@@ -3,7 +3,7 @@
 //! membership with the cluster map, and creates and deletes the records of volumes.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -207,17 +207,11 @@ async fn create_volumes(group: &Group, map: &ClusterMap, node_state: &NodeState)
         if node_state.has_attached(volume.id) || node_state.has_dropped(volume.id) {
             continue;
         }
-        let command = match volume.origin {
-            Some(from) => Command::CloneVolume { volume: volume.id, from },
-            None => Command::AttachVolume(AttachVolume {
-                volume: volume.id,
-                space: volume.space,
-                mode: ROOT_MODE,
-                uid: 0,
-                gid: 0,
-            }),
+        let created = match creation(group, volume, node_state).await {
+            Ok(command) => tokio::time::timeout(PROPOSE_TIMEOUT, group.propose(None, command)).await,
+            Err(refusal) => Ok(Err(refusal)),
         };
-        match tokio::time::timeout(PROPOSE_TIMEOUT, group.propose(None, command)).await {
+        match created {
             Ok(Ok(_)) => node_state.attached(volume.id),
             Ok(Err(refusal @ (Refusal::NoSnapshot { .. } | Refusal::NoVolume { .. } | Refusal::Invalid { .. })))
                 if volume.origin.is_some() =>
@@ -231,6 +225,21 @@ async fn create_volumes(group: &Group, map: &ClusterMap, node_state: &NodeState)
             Ok(Err(refusal)) => tracing::debug!(volume = %volume.id, %refusal, "failed to create the volume's records"),
             Err(_) => tracing::debug!(volume = %volume.id, "timed out creating the volume's records"),
         }
+    }
+}
+
+/// The command that creates a volume's records.
+async fn creation(group: &Group, volume: &Volume, node_state: &NodeState) -> Result<Command, Refusal> {
+    let Some(from) = volume.origin else {
+        let attach = AttachVolume { volume: volume.id, space: volume.space, mode: ROOT_MODE, uid: 0, gid: 0 };
+        return Ok(Command::AttachVolume(attach));
+    };
+
+    match node_state.enforcer.get().map(Weak::upgrade) {
+        Some(Some(enforcer)) => Box::pin(enforcer.plan_clone(group, volume, from)).await,
+        // The node is stopping.
+        Some(None) => Err(Refusal::Busy { retry_after_ms: 200 }),
+        None => Ok(Command::CloneVolume { volume: volume.id, from }),
     }
 }
 

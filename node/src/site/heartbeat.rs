@@ -25,6 +25,7 @@ use crate::chunk::{ChunkHealth, ChunkServer};
 use crate::clock::SettledClock;
 pub use crate::deprecated::site_heartbeat::*;
 use crate::env::{Clock, Disk};
+use crate::governance::Enforcer;
 use crate::identity::{DataDir, Identity};
 use crate::map::SharedMap;
 use crate::meta::Groups;
@@ -70,6 +71,7 @@ pub struct NodeState {
     pub(crate) storage: OnceLock<Arc<Storage>>,
     pub(crate) clock: OnceLock<Arc<SettledClock>>,
     pub(crate) volume_warn_files: OnceLock<u64>,
+    pub(crate) enforcer: OnceLock<Weak<Enforcer>>,
 }
 
 impl NodeState {
@@ -101,6 +103,7 @@ impl NodeState {
             storage: OnceLock::new(),
             clock: OnceLock::new(),
             volume_warn_files: OnceLock::new(),
+            enforcer: OnceLock::new(),
         }
     }
 

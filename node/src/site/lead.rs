@@ -372,7 +372,7 @@ impl ClusterLeader {
             Ok(Ok(map)) if find(&map).is_none() => {
                 let why = format!(
                     "cannot create the clone: its snapshot was deleted meanwhile, or is {MAX_CLONE_DEPTH} clones \
-                     deep (flatten one)"
+                     deep (flatten one), or thousands of its tables have come under a policy since (clone a newer one)"
                 );
                 Err(Refusal::Invalid { why })
             }

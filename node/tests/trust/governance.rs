@@ -263,3 +263,50 @@ async fn a_link_within_a_directory_keeps_the_write_lease() {
     assert_eq!(client.lease_stats().held, held + 1);
     assert_eq!(refused(volume.link(&root, file, inner.unwrap().ino, name("g")).await), Some(Refusal::CrossVolume));
 }
+
+/// The files of the Iceberg table `pay` in a namespace. Returns its directory.
+async fn make_table(volume: &Volume, namespace: Ino) -> Ino {
+    let root = Cred::root();
+    let dir = volume.mkdir(&root, namespace, name("pay"), 0o777).await.unwrap().ino;
+    let names = volume.mkdir(&root, namespace, name(".iceberg"), 0o777).await.unwrap().ino;
+
+    let pointer = (dir, ".weft-table.json", r#"{"name":{"namespace":"..","table":"pay"}}"#);
+    for (dir, file, text) in [pointer, (names, "pay.table", r#"{"directory":"pay"}"#)] {
+        let file = volume.create_file(&root, dir, name(file), 0o666, true).await.unwrap().0;
+        file.write_at(0, text.into()).await.unwrap();
+        file.close().await.unwrap();
+    }
+    dir
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clone_begins_with_the_policy_of_a_table_that_has_moved() {
+    let (_machines, nodes, admin, _) = two().await;
+    let (_, anna) = admin.add_user(user("anna", "1000")).await.unwrap();
+    let (_, intern) = admin.add_user(user("intern", "1000")).await.unwrap();
+    let volume = admin.volume("root").await.unwrap();
+    let root = Cred::root();
+    let mkdir = async |dir| volume.mkdir(&root, Ino::ROOT, name(dir), 0o777).await.unwrap().ino;
+
+    let staging = mkdir("staging").await;
+    let rows = write(&volume, make_table(&volume, staging).await, "rows", 10).await.unwrap();
+    let open = write(&volume, staging, "open", 10).await.unwrap();
+    let before = volume.take_snapshot(&root, name("before"), &[]).await.unwrap();
+
+    let sales = mkdir("sales").await;
+    set_policy(&admin, true, "!u:intern").await;
+    volume.set_policy(sales, "risk", true).await.unwrap();
+    volume.rename(&root, staging, name("pay"), sales, name("pay"), RenameMode::NoReplace).await.unwrap();
+    // The policy follows its namespace.
+    volume.rename(&root, Ino::ROOT, name("sales"), Ino::ROOT, name("moved"), RenameMode::NoReplace).await.unwrap();
+    admin.clone_volume(&volume, &before, "clone", None).await.unwrap();
+
+    for (user, expected) in [(&anna, None), (&intern, Some(Refusal::Denied))] {
+        let client = connect(&nodes[0], user).await.unwrap();
+        let clone = client.volume("clone").await.unwrap();
+        assert_eq!(refused(clone.open(&as_uid(1000), rows, true, false).await), expected);
+        assert_eq!(refused(clone.open(&as_uid(1000), open, true, false).await), None);
+    }
+    let in_origin = volume.attachments(&root).await.unwrap().unwrap();
+    assert!(in_origin.iter().all(|(path, _)| !path.starts_with("/staging")), "{in_origin:?}");
+}

@@ -195,7 +195,7 @@ impl Step {
             Step::Mirror { step, .. } => step.level(),
             Step::Locate { step, .. } => step.level(),
             Step::Fence { .. } | Step::SwapSettings { .. } => FeatureLevel::REFERENCES,
-            Step::NoteRestrictions { .. } => FeatureLevel::REFERENCES,
+            Step::NoteRestrictions { .. } | Step::CloneGoverned(_) => FeatureLevel::REFERENCES,
             Step::RewindClock => FeatureLevel::HANDOVER,
             Step::Comment { .. } | Step::NoteLoss(_) => FeatureLevel::REFERENCES,
             Step::IndexNames | Step::HoldSnapshot { .. } | Step::EndHold { .. } => FeatureLevel::REFERENCES,

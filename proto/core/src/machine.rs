@@ -158,6 +158,7 @@ fn apply_own<'a>(
         }
         Command::AttachVolume(attach) => volume::attach(&mut out, now, attach),
         Command::CloneVolume { volume, from } => clone::make(&mut out, *volume, from),
+        Command::Step(Step::CloneGoverned(clone)) => clone.make(&mut out),
         Command::SetQuota { volume, max_bytes, max_inodes } => {
             volume::set_quota(&mut out, *volume, *max_bytes, *max_inodes)
         }

@@ -2,24 +2,20 @@
 
 use std::time::Duration;
 
-use futures::future::OptionFuture;
 use serde::Serialize;
 use weft_client::fs::Fs;
 use weft_client::site::NodeStatus;
 use weft_client::stall::{LONG_GRACE, StallTimer, stalled};
-use weft_client::{Client, Cred, Error, Refusal, SlotRef, Snapshot, Timestamp, UnfinishedPromotion, Volume};
+use weft_client::{Client, Error, Refusal, Snapshot, Timestamp, UnfinishedPromotion, Volume};
 use weft_dataops::iceberg::ForeignTables;
 use weft_dataops::locate::has_public_path;
 use weft_dataops::promotion::{self, Promoted};
 
 use super::usage;
-use super::volume::{
-    VolumeJson, default_junction, guard_releases, held_releases, with_junction_hint, without_junction,
-};
+use super::volume::{VolumeJson, default_junction, guard_releases, held_releases, with_junction_hint};
 use crate::args::{ConnectArgs, SnapshotName};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
-use crate::interrupt::uninterrupted;
 use crate::path::ClusterPath;
 use crate::{human, output, system};
 
@@ -66,7 +62,10 @@ pub(crate) async fn clone(
     let from = source.snapshot(&system::cred(), snapshot.name.clone()).await.doing(&doing)?;
 
     let at = junction.path(&source, name).await?;
-    let made = create(&source, &from, name, at.as_ref(), &doing).await?;
+    let made = client.clone_volume(&source, &from, name, at.as_ref().map(ClusterPath::as_bytes)).await;
+    let made = with_junction_hint(made, name, &doing)?;
+    super::governance::tenant::allocate(&client, made.info().tenant).await;
+    note_moved_policies(&made, &source).await;
     super::governance::not_strict::warn_of_junction(&client, at.as_ref()).await;
     warn_of_foreign_tables(&client, name, &snapshot.volume).await;
 
@@ -82,51 +81,18 @@ pub(crate) async fn clone(
     close(&client).await
 }
 
-/// Creates a clone, and gives its tables their policies before it gets a junction. One that cannot get them is deleted.
-pub(super) async fn create(
-    source: &Volume,
-    snapshot: &Snapshot,
-    name: &str,
-    at: Option<&ClusterPath>,
-    doing: &str,
-) -> Result<Volume, Failure> {
-    let client = source.client();
-    let root = Cred::root();
-    let place = OptionFuture::from(at.map(|at| client.resolve_parent(&root, at.as_bytes()))).await;
-    let place = place.transpose().doing(doing)?;
+/// The cluster gives a clone's tables the policies that they have in the origin. That only informs, so a failure is ignored.
+async fn note_moved_policies(clone: &Volume, origin: &Volume) {
+    let attached = async |volume: &Volume| volume.client().attachments_in(&system::cred(), volume.info()).await;
+    let (Ok(own), Ok(inherited)) = (attached(clone).await, attached(origin).await) else { return };
 
-    let made = uninterrupted(create_governed(source, snapshot, name, doing)).await?;
-    super::governance::tenant::allocate(client, made.info().tenant).await;
-
-    if let Some(place) = place {
-        let slot = SlotRef { space: made.info().space, slot: made.info().slot };
-        let attached = place.volume.create_junction(&root, place.parent, place.name, slot).await;
-        attached.doing(doing).map_err(|failure| without_junction(failure, name))?;
+    let name = &origin.info().name;
+    for (path, mut policies) in own {
+        policies.retain(|policy| !inherited.iter().any(|(at, all)| *at == path && all.contains(policy)));
+        for policy in policies {
+            output::note(format!("policy {policy} holds at {path} too, which has since moved in volume {name}"));
+        }
     }
-    Ok(made)
-}
-
-async fn create_governed(source: &Volume, snapshot: &Snapshot, name: &str, doing: &str) -> Result<Volume, Failure> {
-    let client = source.client();
-    let fs = Fs::new(client.clone(), system::cred());
-
-    let made = client.clone_volume(source, snapshot, name, None).await;
-    // An earlier attempt may have been killed, or have lost its reply.
-    if made.is_err()
-        && let Ok(earlier) = client.volume(name).await
-        && earlier.info().origin.is_some_and(|origin| origin.volume == source.id() && origin.epoch == snapshot.epoch)
-    {
-        promotion::govern_clone(&fs, &earlier, source).await.doing(doing)?.into_iter().for_each(output::note);
-    }
-    let made = made.doing(doing)?;
-
-    let governed = promotion::govern_clone(&fs, &made, source).await;
-    if governed.is_err() {
-        let removed = client.delete_volume(name).await;
-        removed.doing(format!("delete the new volume {name}, whose tables lack their policies"))?;
-    }
-    governed.doing(doing)?.into_iter().for_each(output::note);
-    Ok(made)
 }
 
 /// Tables with absolute paths still lead to the origin's files. The clone exists already, so a failure is only noted.

@@ -448,7 +448,7 @@ async fn reverse(
 
     let mut created = None;
     if let Some(clone) = clone {
-        created = salvage(&volume, unsent, clone, at.as_ref()).await?.then_some(clone);
+        created = salvage(client, &volume, unsent, clone, at.as_ref()).await?.then_some(clone);
         say(match created {
             Some(_) => format!("created volume {clone}, a writable clone of that snapshot"),
             None => format!("there are no unreplicated changes, so volume {clone} was not created"),
@@ -547,13 +547,19 @@ fn delete_op(name: &str, state: &MirrorState, only: Option<&RemoteVolume>, all: 
 }
 
 /// Clones the snapshot that holds the unreplicated changes. Returns whether there is one.
-async fn salvage(volume: &Volume, kept: Name, clone: &str, at: Option<&ClusterPath>) -> Result<bool, Failure> {
+async fn salvage(
+    client: &Client,
+    volume: &Volume,
+    kept: Name,
+    clone: &str,
+    at: Option<&ClusterPath>,
+) -> Result<bool, Failure> {
     let doing = format!("create volume {clone} from the unreplicated changes");
     let kept = match volume.snapshot(&system::cred(), kept).await {
         Err(Error::Refused(Refusal::NoSnapshot { .. })) => return Ok(false),
         found => found.doing(&doing)?,
     };
-    super::clone::create(volume, &kept, clone, at, &doing).await?;
+    with_junction_hint(client.clone_volume(volume, &kept, clone, at.map(ClusterPath::as_bytes)).await, clone, &doing)?;
     Ok(true)
 }
 

@@ -173,12 +173,12 @@ async fn create(to: &ConnectArgs, name: &str, tenant: &str, options: Creation, j
 pub(super) fn with_junction_hint<T>(made: weft_client::Result<T>, name: &str, doing: &str) -> Result<T, Failure> {
     let refusal = made.as_ref().err().and_then(Error::refusal);
     let unseen = matches!(refusal, Some(Refusal::Exists { .. } | Refusal::NotPermitted));
-    made.doing(doing).map_err(|failure| if unseen { without_junction(failure, name) } else { failure })
-}
-
-pub(super) fn without_junction(failure: Failure, name: &str) -> Failure {
-    failure
-        .hint(format!("volume {name} was created without a junction: use `weft mount --volume {name}`, or delete it"))
+    made.doing(doing).map_err(|failure| match unseen {
+        true => failure.hint(format!(
+            "volume {name} was created without a junction: use `weft mount --volume {name}`, or delete it"
+        )),
+        false => failure,
+    })
 }
 
 /// Makes the creator the owner of the volume's root, which permits managing snapshots. This fails if the credential

@@ -9,6 +9,7 @@ use crate::ids::{
 use crate::level::FeatureLevel;
 use crate::name::{Name, XattrName};
 use crate::namespace::atime::Access;
+use crate::namespace::clone::GovernedClone;
 use crate::namespace::compact::Piece;
 use crate::namespace::fence::{Fence, FencedCommand};
 use crate::namespace::inode::{Extent, ExtentBody, Kind, SlotRef};
@@ -142,7 +143,9 @@ code_enum!(Step {
     235 => IndexNames,
     121 => HoldSnapshot { volume, hold },
     122 => EndHold { volume, hold },
+    133 => CloneGoverned(clone),
 });
+code_struct!(GovernedClone { volume, slot, from, bounds });
 code_struct!(Piece { offset, len, sum });
 code_struct!(Move { record, from, to, pg });
 code_struct!(Fence { map_version, swapped_at, kept_quotas });

@@ -69,7 +69,7 @@ use crate::mirror::{
 use crate::name::{Name, XattrName};
 use crate::namespace::atime::Access;
 use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding};
-use crate::namespace::clone::{FlattenProgress, Origin};
+use crate::namespace::clone::{FlattenProgress, GovernedClone, Origin};
 use crate::namespace::comments::Comment;
 use crate::namespace::compact::Piece;
 use crate::namespace::fence::{Fence, FencedCommand};
@@ -190,7 +190,7 @@ fn formats() -> Vec<Format> {
         Lift LiftAsk LiftRequest Product
         Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent SnapshotHold
         Claim Handover Lineage Marks Role Stance Takeover SlotSwap
-        Doubts Governing Inherited ReservedGids Restriction RestrictionSummary
+        Doubts GovernedClone Governing Inherited ReservedGids Restriction RestrictionSummary
     }
 }
 

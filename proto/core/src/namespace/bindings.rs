@@ -17,6 +17,10 @@ use crate::time::Timestamp;
 use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys};
 
+/// The most bindings in a space. An attachment takes two, and one more for each directory that is moved away from it.
+pub(crate) const MAX_BINDINGS: usize = 4096;
+pub(crate) const MAX_BYTES: usize = 1 << 20;
+
 /// Set in the `owner` of a [local](Binding::is_local) binding. Slots are counted from 1, so none has this bit.
 const LOCAL: u64 = 1 << 63;
 

@@ -178,6 +178,8 @@ pub enum Step {
     },
     /// Keeps what an erasure needs of a version that is about to leave its ledger.
     KeepTombstone(Box<crate::access::guard::Tombstone>),
+    /// Creates a clone together with policies of its own, so that it is never without them.
+    CloneGoverned(Box<super::clone::GovernedClone>),
     /// Records lost chunks, or the end of a loss.
     NoteLoss(Box<crate::storage::losses::Loss>),
 }

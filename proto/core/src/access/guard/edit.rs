@@ -11,7 +11,9 @@ use crate::codec;
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::limits::MAX_LABELS;
 use crate::name::Name;
-use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding, come_from_source, mirror_token};
+use crate::namespace::bindings::{
+    Binding, Bindings, Bound, MAX_BINDINGS, MAX_BYTES, Rebinding, come_from_source, mirror_token,
+};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::Kind;
 use crate::namespace::labels::{Guard, labels};
@@ -20,10 +22,6 @@ use crate::namespace::{records, snapshot};
 use crate::refusal::Refusal;
 use crate::site::Volume;
 use crate::view::{View, ViewError};
-
-/// The most bindings in a space. An attachment takes two, and one more for each directory that is moved away from it.
-const MAX_BINDINGS: usize = 4096;
-const MAX_BYTES: usize = 1 << 20;
 
 /// A change of where policies apply, made in one volume.
 #[derive(Clone, Debug, PartialEq, Eq)]

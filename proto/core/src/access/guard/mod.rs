@@ -17,6 +17,7 @@ mod ledger;
 mod lift;
 mod locate;
 mod locks;
+pub mod moved_tables;
 mod open_files;
 mod paths;
 mod place;

@@ -75,6 +75,14 @@ impl TableSearch {
     }
 }
 
+impl TablePage {
+    /// The searches that follow the one that this page answers.
+    pub fn further(&self, search: &TableSearch) -> Vec<TableSearch> {
+        let below = self.below.iter().map(|path| TableSearch::new(search.epoch, path));
+        below.chain(self.next.is_some().then(|| TableSearch { after: self.next.clone(), ..search.clone() })).collect()
+    }
+}
+
 impl TableLink {
     /// The path of its entry.
     pub fn entry(&self) -> String {
@@ -159,6 +167,18 @@ impl Judge<'_> {
         }
         Ok(None)
     }
+}
+
+/// As [`Judge::tables`], for the cluster itself.
+///
+/// # Errors
+/// The store failed. The inner error: the volume or the snapshot is gone.
+pub fn page(view: &dyn View, volume: VolumeId, search: &TableSearch) -> Result<Result<TablePage, Refusal>, ViewError> {
+    let find = || {
+        let state = State { layers: seen(view, volume, search.epoch)?, volume };
+        state.find(&search.path)?.map_or_else(|| Ok(TablePage::default()), |ino| state.page(search, ino))
+    };
+    split(find())
 }
 
 /// For the path of an entry: that of its namespace, and the escaped name.

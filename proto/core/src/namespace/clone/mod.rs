@@ -11,11 +11,13 @@
 //! *Flattening* ([`flatten`]) copies all inherited records into the clone, in steps, after which it is independent.
 
 mod flatten;
+mod governed;
 
 use std::ops::ControlFlow;
 
 pub use self::flatten::{FlattenProgress, settling};
 pub(crate) use self::flatten::{begin, step};
+pub use self::governed::GovernedClone;
 use crate::codec;
 pub use crate::deprecated::namespace_clone::*;
 use crate::ids::{Epoch, VolumeId};
