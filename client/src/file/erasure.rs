@@ -110,15 +110,17 @@ impl File {
             let volume = self.volume();
             let attr = self.cached_attr().ok_or(Error::Closed)?;
             let known = self.handle.erasure.lock().version;
-            let ask = VolumeAsk::CheckOpenFile {
-                epoch: (!volume.is_live()).then(|| volume.epoch()),
-                file: Birth::from(&attr),
-                is_sealed: attr.flags().has(Flags::SEALED),
-                version: known.map(|(tree, _)| tree),
+            let epoch = (!volume.is_live()).then(|| volume.epoch());
+            let file = Birth::from(&attr);
+            let ask = match known {
+                Some((version, ledger)) => VolumeAsk::CheckReleasedFile { epoch, file, version, ledger },
+                None => VolumeAsk::CheckOpenFile { epoch, file, is_sealed: self.is_sealed(), version: None },
             };
 
             let asked = Instant::now();
-            let answer = ask_leader(&volume.client.shared, volume.info.group, volume.info.id, 0, ask.encode()).await;
+            // It marks the guests of a shared mount.
+            let tag = self.handle.cred.pid;
+            let answer = ask_leader(&volume.client.shared, volume.info.group, volume.info.id, tag, ask.encode()).await;
 
             let mut last = self.handle.erasure.lock();
             match answer {

@@ -262,7 +262,16 @@ impl Request<'_> {
             VolumeAsk::CheckOpenFile { epoch, file, is_sealed, version } => {
                 let check = |view: &dyn View| {
                     let found = guard::check_open_file(view, self.volume, epoch, file, is_sealed, version)?;
-                    let may_read = self.judging(view, cred, |judge| judge.may_read_on(epoch, file))?;
+                    let may_read = self.judging(view, cred, |judge| judge.may_read_on(epoch, file, None))?;
+                    Ok(if may_read { found } else { found.and(Err(Refusal::Denied)) })
+                };
+                group.read(check).await?.map(GovernAnswer::VersionOfFile)
+            }
+            VolumeAsk::CheckReleasedFile { epoch, file, version, ledger } => {
+                let check = |view: &dyn View| {
+                    let found = guard::check_open_file(view, self.volume, epoch, file, true, Some(version))?;
+                    let known = Some((version, ledger));
+                    let may_read = self.judging(view, cred, |judge| judge.may_read_on(epoch, file, known))?;
                     Ok(if may_read { found } else { found.and(Err(Refusal::Denied)) })
                 };
                 group.read(check).await?.map(GovernAnswer::VersionOfFile)

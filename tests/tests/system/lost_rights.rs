@@ -12,13 +12,14 @@ fn no_cache_or_open_file_outlasts_the_right_to_read() {
     let mut cluster = Cluster::start_secure(1);
     let admin = cluster.shell();
     admin.run(
-        "weft user add anna --uids '*' --out anna; weft volume create v; weft mkdir -p /v/{data,path,closed,top/a/b}
+        "weft user add anna --uids '*' --out anna; weft volume create v; weft mkdir -p /v/{data/removed,path,closed,top/a/b}
          weft policy create data --strict --read 'r:admin | u:anna' --write 'r:admin | u:anna'
          weft policy create path --read 'r:admin | u:anna' --write r:admin
-         weft policy create closed --read r:admin --write r:admin
+         weft policy create closed --read r:admin --write 'r:admin | u:anna'
          for name in data path closed; do weft policy attach $name /v/$name; done
-         weft rm -r /v/path; for file in data/file path top/a/b/file; do echo rows | weft put -q - /v/$file; done
-         weft model publish weft:/v/data /v/model; weft model annotate /v/model@1 --tag secret; weft snapshot create v@then",
+         weft rm -r /v/path; for file in data/file data/removed/file path top/a/b/file; do echo rows | weft put -q - /v/$file; done
+         weft model publish weft:/v/data /v/model; weft model annotate /v/model@1 --tag secret; weft snapshot create v@then
+         for version in 1 2; do echo $version | weft put -q - /v/data/file; weft model publish weft:/v/data /v/retired; done",
     );
 
     let mount = cluster.mount_as(Some(&admin.directory.join("anna")));
@@ -28,7 +29,8 @@ fn no_cache_or_open_file_outlasts_the_right_to_read() {
         top.join("model/.staging/annotations-1.jsonl"),
         format!("/proc/thread-self/fd/{}/file", moved.as_raw_fd()).into(),
     ];
-    let names = ["data/file", "path", "model/1/file", ".snapshot/then/data/file"];
+    let names =
+        ["data/file", "path", "model/1/file", ".snapshot/then/data/file", "data/removed/file", "retired/1/file"];
     let open = names.map(|name| File::open(top.join(name)).unwrap());
     for _ in 0..20 {
         for path in &cached {
@@ -41,6 +43,12 @@ fn no_cache_or_open_file_outlasts_the_right_to_read() {
 
     admin.run("weft mv /v/top /v/closed/top");
     wait_for("the denial in the moved directory", || fs::read(&cached[1]).is_err());
+
+    // Their directories go, and the policy `closed` is none of theirs.
+    admin.run("sleep 2; weft rm -r /v/data/removed; weft model retire /v/retired@1; sleep 6");
+    for file in &open {
+        file.read_exact_at(&mut [0], 0).unwrap();
+    }
 
     // Anna may still write.
     admin.run("weft policy set data --read r:admin; weft policy set path --read r:admin");

@@ -198,6 +198,7 @@ code_enum!(VolumeAsk {
     110 => MovedAliases { former, protections },
     111 => InspectVersions { user, versions },
     112 => CheckOpenFile { epoch, file, is_sealed, version },
+    113 => CheckReleasedFile { epoch, file, version, ledger },
     100 => ReportReads { epoch, reads },
     190 => ReportFirstRead { epoch, dir, ino, is_sealed },
 });

@@ -170,6 +170,8 @@ pub enum VolumeAsk {
     /// `VersionOfFile`, or a refusal if the file is erased or a policy denies reading it. `version` is from an earlier answer; without it, a sealed file
     /// whose directory is gone counts as erased if anything in its space is.
     CheckOpenFile { epoch: Option<Epoch>, file: Birth, is_sealed: bool, version: Option<Birth> },
+    /// As `CheckOpenFile`, with all of an earlier answer. The policies of a retired version are those of its ledger.
+    CheckReleasedFile { epoch: Option<Epoch>, file: Birth, version: Birth, ledger: Ino },
     /// As `Inspect`, in a snapshot. Needs feature level 7.
     InspectAt { epoch: Epoch, inos: Vec<Ino> },
     /// `Directories`, for the first of these and as many more as fit. It is not audited. Needs feature level 12.

@@ -1,5 +1,6 @@
 //! Decides whether a file that a client has open is erased, or closed by a policy. It may have been unlinked, and its directories removed.
 
+use super::place::Place;
 use super::{ErasureFilter, Judge, seen, split};
 use crate::governance::Right;
 use crate::governance::hints::Birth;
@@ -8,6 +9,8 @@ use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
 use crate::namespace::inode::Inode;
 use crate::namespace::labels::ancestry;
+use crate::namespace::records;
+use crate::namespace::restrictions::Restriction;
 use crate::refusal::{Reason, Refusal};
 use crate::view::{View, ViewError};
 
@@ -50,13 +53,39 @@ pub fn check_open_file(
 
 impl Judge<'_> {
     /// Whether the policies still let the caller read an open file. As in POSIX, its permissions count only at the open.
+    /// `version` is the directory and the ledger that a released file had.
     ///
     /// # Errors
     /// The store failed.
-    pub fn may_read_on(&self, epoch: Option<Epoch>, file: Birth) -> Result<bool, ViewError> {
-        let Ok(place) = split(self.place(epoch, file.ino))? else { return Ok(true) };
-        let is_placed = reaches_root(&place.chain) && place.inode().btime == file.time;
-        Ok(!is_placed || self.allows(&place, Right::Read))
+    pub fn may_read_on(
+        &self,
+        epoch: Option<Epoch>,
+        file: Birth,
+        version: Option<(Birth, Ino)>,
+    ) -> Result<bool, ViewError> {
+        let Ok(mut place) = split(self.place(epoch, file.ino))? else { return Ok(true) };
+        if place.inode().btime != file.time {
+            return Ok(true);
+        }
+
+        // Without its directory, it would be under all policies of the volume.
+        if let Some((tree, ledger)) = version.filter(|_| !reaches_root(&place.chain))
+            && let Ok(retired) = split(self.place_of_retired(epoch, tree, ledger))?
+        {
+            place = retired;
+        }
+        Ok(self.allows(&place, Right::Read))
+    }
+
+    /// The version's name is gone, so it counts as under every policy that is attached within its ledger.
+    fn place_of_retired(&self, epoch: Option<Epoch>, tree: Birth, ledger: Ino) -> Result<Place, Fail> {
+        let mut place = self.place(epoch, ledger)?;
+        let bindings = self.bindings()?;
+        place.policies.extend(place.ways.iter().map(|way| bindings[*way].bound.policy.clone()));
+
+        let space = records::head(self.view, self.volume)?.space;
+        place.restrictions.push((tree.ino, Restriction::of(self.view, space, tree)?));
+        Ok(place)
     }
 }
 
