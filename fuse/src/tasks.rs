@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Wake, Waker};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -18,21 +19,25 @@ pub(crate) struct Tasks {
     in_flight: Arc<InFlight>,
     /// Permits to block on disk I/O inline: one fewer than the threads that receive requests.
     blocking_permits: AtomicUsize,
-    reply_poll: ReplyPoll,
 }
 
 #[derive(Default)]
 struct InFlight {
     running: AtomicUsize,
     idle: Notify,
+    reply_poll: ReplyPoll,
 }
 
-struct Running(Arc<InFlight>);
+struct Running {
+    in_flight: Arc<InFlight>,
+    since: Instant,
+}
 
 impl Drop for Running {
     fn drop(&mut self) {
-        if self.0.running.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.0.idle.notify_waiters();
+        self.in_flight.reply_poll.answered(self.since.elapsed());
+        if self.in_flight.running.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.in_flight.idle.notify_waiters();
         }
     }
 }
@@ -42,12 +47,7 @@ type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 impl Tasks {
     /// `threads` is the number of threads that call [`Self::run`].
     pub(crate) fn new(runtime: Handle, threads: usize) -> Tasks {
-        Tasks {
-            runtime,
-            in_flight: Arc::default(),
-            blocking_permits: AtomicUsize::new(threads.saturating_sub(1)),
-            reply_poll: ReplyPoll::default(),
-        }
+        Tasks { runtime, in_flight: Arc::default(), blocking_permits: AtomicUsize::new(threads.saturating_sub(1)) }
     }
 
     /// Polls `work` once on the calling thread, so that cache hits and buffered writes wake no other thread. If it is
@@ -69,8 +69,8 @@ impl Tasks {
         };
         if !done {
             self.in_flight.running.fetch_add(1, Ordering::AcqRel);
-            parked.park(work, Running(self.in_flight.clone()));
-            self.reply_poll.expect_reply(&self.runtime);
+            parked.park(work, Running { in_flight: self.in_flight.clone(), since: Instant::now() });
+            self.in_flight.reply_poll.expect_reply(&self.runtime);
         }
     }
 

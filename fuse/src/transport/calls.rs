@@ -96,13 +96,15 @@ impl<R: Fail> Call<R> {
         reply
     }
 
-    /// Called when the handler has returned: a request that still waits can be interrupted from now on.
-    pub(super) fn register(self: &Arc<Self>) {
+    /// Called when the handler has returned: a request that still waits can be interrupted from now on. Returns whether it
+    /// waits.
+    pub(super) fn register(self: &Arc<Self>) -> bool {
         let reply = self.reply.lock();
         if reply.is_some() {
             self.registered.store(true, Ordering::Relaxed);
             self.calls.waiting.lock().insert(self.id, self.clone());
         }
+        reply.is_some()
     }
 }
 

@@ -76,8 +76,11 @@ impl Dispatcher {
         let call = self.calls.begin(req.request_id().0, process.pid, reply);
         let request = Request { process, node: NodeId(node.0), operation: make(call.clone()) };
         handle(request);
-        call.register();
-        self.busy_poll.poll();
+
+        // A caller that waits sends no further request, and the runtime needs the CPU for this one.
+        if !call.register() {
+            self.busy_poll.poll();
+        }
     }
 
     /// Dispatches a request whose result holds no resource.

@@ -2,7 +2,8 @@
 //!
 //! On a fast network, waking the runtime's thread is a large part of a small read's latency. So after a request has
 //! started to wait, a task keeps the runtime polling its sockets for a moment. Like the [polling for
-//! requests](super::busy_poll), it yields the CPU after each poll, and is suspended while the CPUs are busy.
+//! requests](super::busy_poll), it yields the CPU after each poll, and is suspended while the CPUs are busy. It also stops
+//! while requests take longer than it would last, as those that wait for a flush do.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,11 +15,19 @@ use super::busy_poll::suspended_until;
 
 /// How long the polling lasts after the latest request.
 const POLL_WINDOW: Duration = Duration::from_micros(200);
+const SLOW_REQUEST: Duration = Duration::from_micros(500);
+/// This many slow requests in a row disable polling, until there is a fast one.
+const MAX_SLOW_REQUESTS: u32 = 4;
 
 #[derive(Default)]
 pub(crate) struct ReplyPoll(Arc<Mutex<Policy>>);
 
 impl ReplyPoll {
+    /// A request has been answered after waiting this long.
+    pub(crate) fn answered(&self, waited: Duration) {
+        self.0.lock().answered(waited);
+    }
+
     /// A request has started to wait.
     pub(crate) fn expect_reply(&self, runtime: &Handle) {
         if !self.0.lock().begin(Instant::now()) {
@@ -43,12 +52,19 @@ struct Policy {
     /// Set while the task runs.
     until: Option<Instant>,
     not_before: Option<Instant>,
+    slow_requests: u32,
 }
 
 impl Policy {
     /// Extends the window, and returns whether to start the task.
     fn begin(&mut self, now: Instant) -> bool {
-        self.not_before <= Some(now) && self.until.replace(now + POLL_WINDOW).is_none()
+        self.slow_requests < MAX_SLOW_REQUESTS
+            && self.not_before <= Some(now)
+            && self.until.replace(now + POLL_WINDOW).is_none()
+    }
+
+    fn answered(&mut self, waited: Duration) {
+        self.slow_requests = if waited > SLOW_REQUEST { self.slow_requests.saturating_add(1) } else { 0 };
     }
 
     fn continues(&mut self, yielded: Instant, now: Instant) -> bool {
@@ -60,6 +76,16 @@ impl Policy {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn polling_pauses_while_requests_are_slow() {
+        let mut policy = Policy::default();
+        (0..MAX_SLOW_REQUESTS).for_each(|_| policy.answered(2 * SLOW_REQUEST));
+        assert!(!policy.begin(Instant::now()));
+
+        policy.answered(SLOW_REQUEST);
+        assert!(policy.begin(Instant::now()));
+    }
 
     #[test]
     fn one_task_polls_until_the_window_ends_or_the_cpu_is_busy() {
