@@ -17,14 +17,14 @@ use super::VolumeLeases;
 use crate::client::Shared;
 
 /// The listings, each within [`MAX_GAP`] of the last, that make a walk.
-const MIN_LISTINGS: usize = 8;
+const MIN_LISTINGS: usize = 4;
 const MAX_GAP: Duration = Duration::from_secs(1);
-const CREDIT_PER_LISTING: usize = 16;
+const CREDIT_PER_LISTING: usize = 32;
 /// The most directories that are prefetched and not yet visited. Further ahead, they would be evicted before their use.
 const MAX_AHEAD: usize = MAX_READ_LEASES as usize / 2;
 const MAX_FOUND: usize = 16 << 10;
 /// Listings in flight. They share leadership confirmations and system calls.
-const CONCURRENCY: usize = 16;
+const CONCURRENCY: usize = 32;
 
 /// The state of the current walk in a volume.
 #[derive(Default)]
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn prefetch_is_bounded_by_what_the_walk_has_listed() {
-        assert_eq!(prefetched(7, Duration::ZERO), 0);
+        assert_eq!(prefetched(3, Duration::ZERO), 0);
         assert_eq!(prefetched(20, Duration::ZERO), 20 * CREDIT_PER_LISTING);
         assert_eq!(prefetched(20, MAX_GAP), 0, "occasional listings are no walk");
     }
