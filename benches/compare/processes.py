@@ -1,5 +1,6 @@
 """Starting, awaiting and measuring the processes of a system."""
 
+import contextlib
 import os
 import re
 import socket
@@ -67,3 +68,13 @@ def largest_server_mib(client: int) -> float:
     """The highest peak of all processes of this namespace, apart from this one and the client."""
     pids = {int(name) for name in os.listdir("/proc") if name.isdecimal()}
     return max(map(peak_mib, pids - {os.getpid(), client}))
+
+
+def servers_cpu_s() -> float:
+    """The CPU time so far of all running processes of this namespace, apart from this one."""
+    ticks = 0
+    for name in os.listdir("/proc"):
+        if name.isdecimal() and int(name) != os.getpid():
+            with contextlib.suppress(OSError):
+                ticks += sum(map(int, Path(f"/proc/{name}/stat").read_text().rpartition(")")[2].split()[11:13]))
+    return ticks / os.sysconf("SC_CLK_TCK")

@@ -37,7 +37,7 @@ class Ratio:
 RATIOS = {
     "files": [
         Ratio("to the better peer", "weft", ("glusterfs", "moosefs")),
-        Ratio("TLS to plain", "weft-tls", ("weft",)),
+        Ratio("TLS to the better peer", "weft-tls", ("glusterfs", "moosefs")),
     ],
     "s3": [Ratio("to MinIO", "weft", ("minio",)), Ratio("remote to MinIO", "weft-remote", ("minio",))],
 }

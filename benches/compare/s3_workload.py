@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 from figures import MIB, Setup
-from processes import drop_caches, run, start, wait_for
+from processes import drop_caches, run, servers_cpu_s, start, wait_for
 from s3_wire import Account, Connection
 from systems import WeftCluster
 
@@ -90,8 +90,13 @@ def measure(setup: Setup) -> None:
     wait_for("the bucket", lambda: count_keys(account, "") == 0)
 
     if "large" in setup.parts:
-        for method, rate in put_and_get(account, "large/", [os.urandom(64 * MIB)] * LARGE_OBJECTS):
+        bodies = [os.urandom(64 * MIB)] * LARGE_OBJECTS
+        before_s = servers_cpu_s()
+        for method, rate in put_and_get(account, "large/", bodies):
+            spent_s = servers_cpu_s() - before_s
+            before_s += spent_s
             setup.record(f"{method} 64 MiB", rate * 64, "MiB/s", "other")
+            setup.record(f"the servers' CPU time for {method}", spent_s * 1024 / (64 * LARGE_OBJECTS), "s/GiB", "cost")
 
     if "small" in setup.parts:
         for method, rate in put_and_get(account, "small/", [os.urandom(4096) for _ in range(SMALL_OBJECTS)]):

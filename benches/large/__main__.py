@@ -29,6 +29,8 @@ ROWS: dict[str, Callable[[Bench], Figures]] = {
     "download": downloads.download,
     "quota": requests.quota,
     "handoffs": requests.handoffs,
+    "listing": requests.listing,
+    "reread": requests.reread,
 }
 # No port clashes with another program, and no process or mount outlives the run.
 ISOLATED = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]

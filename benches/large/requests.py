@@ -10,6 +10,7 @@ from pathlib import Path
 from statistics import median
 
 from .cluster import Bench, Cluster, Figures, cpu_s, run
+from .crowds import bytes_written
 
 BLOCK = 4096
 LARGE_BYTES = 256 << 20
@@ -91,19 +92,19 @@ def handoffs(bench: Bench) -> Figures:
     count = bench.scaled(2000, least=10)
     rng = random.Random(1)
     content = rng.randbytes(LARGE_BYTES // 16) * 16
-    cluster.weft("mkdir /work /names")
-    cluster.weft("put -q - /work/large", stdin=content)
+    cluster.weft("mkdir /data /names")
+    cluster.weft("put -q - /data/large", stdin=content)
 
     def offsets() -> list[int]:
         return [block * BLOCK for block in rng.sample(range(LARGE_BYTES // BLOCK), count)]
 
     def read(top: Path) -> None:
-        with (top / "work/large").open("rb", buffering=0) as file:
+        with (top / "data/large").open("rb", buffering=0) as file:
             for at in offsets():
                 assert os.pread(file.fileno(), BLOCK, at) == content[at : at + BLOCK], "a block differs"
 
     def write(top: Path) -> None:
-        with (top / "work/large").open("r+b", buffering=0) as file:
+        with (top / "data/large").open("r+b", buffering=0) as file:
             for at in offsets():
                 os.pwrite(file.fileno(), content[at : at + BLOCK], at)
                 os.fsync(file.fileno())
@@ -111,7 +112,7 @@ def handoffs(bench: Bench) -> Figures:
     works: dict[str, Callable[[Path], None]] = {
         "a random read of 4 KiB": read,
         "a random write of 4 KiB with fsync": write,
-        "an append of 1 KiB with fsync": lambda top: append(top / "work/log", count),
+        "an append of 1 KiB with fsync": lambda top: append(top / "data/log", count),
     }
     for what, work in works.items():
         with cluster.mounted_remotely() as (path, pid):
@@ -129,3 +130,43 @@ def handoffs(bench: Bench) -> Figures:
             f"context switches for {what}",
             f"{sum(each.values()):.1f} ({threads}); {spent_us:.0f} µs of CPU time in {took_us:.0f}",
         )
+
+
+def listing(bench: Bench) -> Figures:
+    cluster = three_nodes(bench, "listing")
+    files = bench.scaled(5000, least=100)
+    shapes = {
+        "10 directories": [f"{number % 10}/{number}" for number in range(files)],
+        "a tree with 10 files in each directory": ["/".join(f"{number:04}") for number in range(files)],
+    }
+
+    for nth, (what, names) in enumerate(shapes.items()):
+        with cluster.mounted() as (path, _):
+            for file in (path / f"tree{nth}" / name for name in names):
+                file.parent.mkdir(parents=True, exist_ok=True)
+                file.touch()
+
+        spent_s = []
+        for _ in range(9):
+            with cluster.mounted() as (path, pid):
+                before_s = cluster.cpu_s() + cpu_s(pid)
+                found = run("find", path / f"tree{nth}", "-type", "f")
+                spent_s.append(cluster.cpu_s() + cpu_s(pid) - before_s)
+            assert len(found.splitlines()) == files, "files are missing"
+        yield f"CPU time for each file that a new mount finds in {what}", f"{median(spent_s) / files * 1e6:.1f} µs"
+
+
+def reread(bench: Bench) -> Figures:
+    cluster = Cluster(bench, "reread")
+    content = os.urandom(1 << 20) * bench.scaled(256)
+    cluster.weft("volume create data")
+    cluster.weft("policy create admins --read r:admin --write r:admin")
+    cluster.weft("policy attach admins /data")
+    cluster.weft("put -q - /data/large", stdin=content)
+
+    with cluster.mounted_remotely() as (path, pid):
+        for read in ("first", "second", "third"):
+            before = bytes_written(pid)
+            assert (path / "data/large").read_bytes() == content, "the file differs"
+            share = (bytes_written(pid) - before) / len(content)
+            yield f"the share of a governed file that its {read} read fetches", f"{share:.3f}"
