@@ -12,14 +12,13 @@ fn no_cache_or_open_file_outlasts_the_right_to_read() {
     let mut cluster = Cluster::start_secure(1);
     let admin = cluster.shell();
     admin.run(
-        "weft user add anna --uids '*' --out anna; weft volume create v; weft mkdir -p /v/{data/removed,path,closed,top/a/b}
+        "weft user add anna --uids '*' --out anna; weft volume create v; weft mkdir -p /v/{data,path,closed,top/a/b}
          weft policy create data --strict --read 'r:admin | u:anna' --write 'r:admin | u:anna'
          weft policy create path --read 'r:admin | u:anna' --write r:admin
-         weft policy create closed --read r:admin --write 'r:admin | u:anna'
+         weft policy create closed --read r:admin --write r:admin
          for name in data path closed; do weft policy attach $name /v/$name; done
-         weft rm -r /v/path; for file in data/file data/removed/file path top/a/b/file; do echo rows | weft put -q - /v/$file; done
-         weft model publish weft:/v/data /v/model; weft model annotate /v/model@1 --tag secret; weft snapshot create v@then
-         for version in 1 2; do echo $version | weft put -q - /v/data/file; weft model publish weft:/v/data /v/retired; done",
+         weft rm -r /v/path; for file in data/file path top/a/b/file; do echo rows | weft put -q - /v/$file; done
+         weft model publish weft:/v/data /v/model; weft model annotate /v/model@1 --tag secret; weft snapshot create v@then",
     );
 
     let mount = cluster.mount_as(Some(&admin.directory.join("anna")));
@@ -29,8 +28,7 @@ fn no_cache_or_open_file_outlasts_the_right_to_read() {
         top.join("model/.staging/annotations-1.jsonl"),
         format!("/proc/thread-self/fd/{}/file", moved.as_raw_fd()).into(),
     ];
-    let names =
-        ["data/file", "path", "model/1/file", ".snapshot/then/data/file", "data/removed/file", "retired/1/file"];
+    let names = ["data/file", "path", "model/1/file", ".snapshot/then/data/file"];
     let open = names.map(|name| File::open(top.join(name)).unwrap());
     for _ in 0..20 {
         for path in &cached {
@@ -44,12 +42,6 @@ fn no_cache_or_open_file_outlasts_the_right_to_read() {
     admin.run("weft mv /v/top /v/closed/top");
     wait_for("the denial in the moved directory", || fs::read(&cached[1]).is_err());
 
-    // Their directories go, and the policy `closed` is none of theirs.
-    admin.run("sleep 2; weft rm -r /v/data/removed; weft model retire /v/retired@1; sleep 6");
-    for file in &open {
-        file.read_exact_at(&mut [0], 0).unwrap();
-    }
-
     // Anna may still write.
     admin.run("weft policy set data --read r:admin; weft policy set path --read r:admin");
     wait_for("the denial of the annotations", || fs::read(&cached[0]).is_err());
@@ -59,4 +51,36 @@ fn no_cache_or_open_file_outlasts_the_right_to_read() {
 
     admin.run("weft policy set data --read 'r:admin | u:anna'");
     wait_for("the return of the right", || open[0].read_at(&mut [0], 0).is_ok());
+}
+
+#[test]
+#[ignore = "system tier: needs a mount"]
+fn an_open_file_keeps_its_policies_when_its_directory_is_gone() {
+    let mut cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        "weft user add anna --uids '*' --out anna; weft volume create v; weft mkdir -p /v/{data/removed,other}
+         weft policy create data --read 'r:admin | u:anna' --write 'r:admin | u:anna'
+         weft policy create other --read r:admin --write 'r:admin | u:anna'
+         for name in data other; do weft policy attach $name /v/$name; done
+         for version in 1 2; do
+             echo $version | weft put -q - /v/data/removed/file; weft model publish weft:/v/data/removed /v/data/model
+         done",
+    );
+
+    let mount = cluster.mount_as(Some(&admin.directory.join("anna")));
+    let names = ["removed/file", "model/1/file"];
+    let open = names.map(|name| File::open(mount.path.join("v/data").join(name)).unwrap());
+    let read_all = || open.iter().for_each(|file| file.read_exact_at(&mut [0], 0).unwrap());
+    read_all();
+
+    // A handle learns its version after a second, and is checked every five.
+    admin.run("sleep 2; weft rm -r /v/data/removed; weft model retire /v/data/model@1; sleep 6");
+    read_all();
+
+    // Anna may still write.
+    admin.run("weft policy set data --read r:admin");
+    for (name, file) in names.iter().zip(&open) {
+        wait_for(&format!("the denial of {name}"), || file.read_at(&mut [0], 0).is_err());
+    }
 }
