@@ -47,7 +47,11 @@ impl<'a> Scope<'a> {
 
     /// Whether a binding holds in this volume, and removing it opens no volume that this one was made from.
     pub(super) fn owns(&self, binding: &Binding) -> bool {
-        let is_own = binding.slot() == self.volume.slot && !binding.volumes.contains(&self.related[0].id);
+        // It outlasts the volume that made it in that one's flattened clones.
+        let maker = self.related.iter().find(|volume| volume.slot == binding.slot());
+        let owner = maker.or_else(|| self.related.iter().find(|volume| binding.holds_in(volume.id)));
+
+        let is_own = owner.is_some_and(|it| it.id == self.volume.id) && !binding.volumes.contains(&self.related[0].id);
         binding.holds_in(self.volume.id) && (is_own || self.is_main())
     }
 
@@ -102,6 +106,14 @@ mod tests {
 
         let cloned_before_a_rollback = volumes(&[(3, 0), (2, 1), (1, 1)]);
         assert_eq!(reached(&cloned_before_a_rollback, 2), [2]);
+    }
+
+    #[test]
+    fn the_right_to_detach_passes_to_the_first_clone_of_a_purged_volume() {
+        let mut all = volumes(&[(1, 0), (2, 1), (3, 2), (4, 3)]);
+        let binding = attach(&all, 2);
+        all.remove(1);
+        assert_eq!([1, 3, 4].map(|id| Scope::of(&all, VolumeId(id)).unwrap().owns(&binding)), [false, true, false]);
     }
 
     #[test]
