@@ -513,6 +513,23 @@ def test_a_policy_covers_its_tables_under_their_earlier_names(lake, tmp_path):
     catalog.rename_table("staging.renamed", "sales.renamed")
 
 
+def test_a_table_that_was_not_registered_yet_keeps_its_policy_in_a_clone_and_a_rollback(lake):
+    name, catalog = lake.warehouse()
+    is_governed = closed_to_colleagues(lake, name)
+    catalog.create_namespace("staging")
+    metadata = create(catalog, 1, name="staging.pay").metadata_location
+    catalog.drop_table("staging.pay")
+    lake.weft("snapshot", "create", f"{name}@then")
+
+    lake.weft("policy", "attach", name, f"/{name}/sales")
+    catalog.register_table("staging.pay", metadata)
+    catalog.rename_table("staging.pay", "sales.pay")
+
+    lake.weft("volume", "clone", f"{name}@then", f"{name}-clone")
+    lake.weft("snapshot", "rollback", f"{name}@then")
+    assert is_governed(f"/{name}-clone/staging/pay") and is_governed(f"/{name}/staging/pay")
+
+
 def test_a_clone_is_governed_despite_a_result_with_an_unknown_input(lake, tmp_path):
     name, catalog = lake.warehouse()
     is_governed = closed_to_colleagues(lake, name)

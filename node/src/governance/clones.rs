@@ -33,17 +33,18 @@ impl Enforcer {
             return Ok(plain);
         }
         let bounds = missing.iter().map(MissingPolicy::bound).collect::<Result<_, _>>()?;
-        let governed = GovernedClone::new(clone, from, bounds)?;
+        let governed = GovernedClone::new(clone, from, bounds);
+        group.read(|view| governed.check(view)).await??;
 
         // The records come first, because a later leader that finds the clone makes none.
-        for MissingPolicy { dir, policy, .. } in missing {
+        for MissingPolicy { table, dir, policy, .. } in missing {
             self.reporter.push(Event {
                 time_ms: self.clock.now().millis(),
                 tenant: clone.tenant,
                 action: "policy-attached".into(),
                 volume: clone.id,
                 path: dir,
-                detail: format!("policy {policy}"),
+                detail: format!("policy {policy}, which the table {table} has in the origin of this clone"),
                 ..Event::default()
             });
         }

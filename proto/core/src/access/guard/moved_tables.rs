@@ -68,16 +68,22 @@ impl TableComparison {
     /// Takes the [places](super::tables::places_in) of those directories. A table in the new state needs the policies of its
     /// name's own path, of that name's present directory, and of its own directory's present places.
     pub fn missing(&self, of_present: Vec<Option<String>>, of_new: Vec<Option<String>>) -> BTreeSet<MissingPolicy> {
-        let forth = self.new.values().cloned().zip(of_new).filter_map(|(dir, place)| Some((dir, place?)));
-        let back = of_present.into_iter().zip(self.present.values().cloned());
-        let mut moved = BTreeMap::<String, Vec<String>>::new();
-        for (dir, place) in forth.chain(back.filter_map(|(dir, place)| Some((dir?, place)))) {
-            moved.entry(dir).or_default().push(place);
+        let mut moved = BTreeMap::<String, Vec<&String>>::new();
+        // A present table may be a plain directory in the new state.
+        let mut unregistered = Vec::new();
+        let registered = BTreeSet::from_iter(self.new.values());
+        for ((table, place), dir) in self.present.iter().zip(&of_present) {
+            let Some(dir) = dir else { continue };
+            moved.entry(dir.clone()).or_default().push(place);
+            unregistered.extend((!registered.contains(dir)).then_some((table, dir)));
+        }
+        for (dir, place) in self.new.values().zip(&of_new) {
+            moved.entry(dir.clone()).or_default().extend(place);
         }
 
         let mut missing = BTreeSet::new();
-        for (table, dir) in &self.new {
-            let mut places: Vec<&String> = moved.get(dir).into_iter().flatten().collect();
+        for (table, dir) in self.new.iter().chain(unregistered) {
+            let mut places = moved.get(dir).cloned().unwrap_or_default();
             if self.present.get(table) != Some(dir) {
                 places.extend(self.present.get(table).into_iter().chain([table]));
             }

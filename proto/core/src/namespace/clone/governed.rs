@@ -1,6 +1,9 @@
 //! Creates a clone whose [tables need further policies](crate::access::guard::moved_tables).
 
+use bytes::Bytes;
+
 use super::Origin;
+use crate::access::guard::split;
 use crate::ids::{SlotId, VolumeId};
 use crate::namespace::bindings::{Binding, Bindings, Bound, MAX_BINDINGS, MAX_BYTES};
 use crate::namespace::fail::Fail;
@@ -8,7 +11,7 @@ use crate::namespace::outcome::Outcome;
 use crate::namespace::records;
 use crate::refusal::Refusal;
 use crate::site::Volume;
-use crate::view::{Overlay, View};
+use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys};
 
 /// A clone, and the policies that hold in it alone.
@@ -21,28 +24,38 @@ pub struct GovernedClone {
 }
 
 impl GovernedClone {
+    /// Describes a clone that the cluster map has.
+    pub fn new(clone: &Volume, from: Origin, bounds: Vec<Bound>) -> GovernedClone {
+        GovernedClone { volume: clone.id, slot: clone.slot, from, bounds }
+    }
+
+    /// Checks that the space has room for its bindings.
+    ///
     /// # Errors
-    /// A space cannot have that many bindings.
-    pub fn new(clone: &Volume, from: Origin, bounds: Vec<Bound>) -> Result<GovernedClone, Refusal> {
-        check_size(bounds.len(), codec::encode(&bounds).len())?;
-        Ok(GovernedClone { volume: clone.id, slot: clone.slot, from, bounds })
+    /// The store failed.
+    pub fn check(&self, view: &dyn View) -> Result<Result<(), Refusal>, ViewError> {
+        split(self.bindings(view).map(drop))
     }
 
     /// Idempotent.
     pub(crate) fn make(&self, out: &mut Overlay<'_>) -> Result<Outcome, Fail> {
-        let done = Outcome::Stepped { more: false };
-        if out.get(&keys::head(self.volume))?.is_some() {
-            return Ok(done);
+        if out.get(&keys::head(self.volume))?.is_none() {
+            super::make(out, self.volume, &self.from)?;
+            let (key, record) = self.bindings(out)?;
+            out.put(key, record);
         }
-        super::make(out, self.volume, &self.from)?;
+        Ok(Outcome::Stepped { more: false })
+    }
 
-        let space = records::head(out, self.volume)?.space;
-        let mut bindings = Bindings::of(out, space)?;
+    /// The key and the value of the space's new list.
+    fn bindings(&self, view: &dyn View) -> Result<(Bytes, Bytes), Fail> {
+        let space = records::head(view, self.from.volume)?.space;
+        let mut bindings = Bindings::of(view, space)?;
         // Otherwise a job that clones one snapshot each night would fill the list.
         for binding in std::mem::take(&mut bindings.list) {
             let mut is_used = binding.volumes.is_empty();
             for volume in &binding.volumes {
-                is_used |= out.get(&keys::head(*volume))?.is_some();
+                is_used |= view.get(&keys::head(*volume))?.is_some();
             }
             bindings.list.extend(is_used.then_some(binding));
         }
@@ -52,16 +65,12 @@ impl GovernedClone {
         bindings.version += 1;
 
         let record = codec::encode(&bindings);
-        check_size(bindings.list.len(), record.len())?;
-        out.put(keys::bindings(space), record);
-        Ok(done)
+        if bindings.list.len() > MAX_BINDINGS || record.len() > MAX_BYTES {
+            // This kind of refusal makes the leader give the clone up.
+            return Err(
+                Refusal::Invalid { why: "too many tables need a policy of their own in the clone".into() }.into()
+            );
+        }
+        Ok((keys::bindings(space), record))
     }
-}
-
-/// `Invalid` makes the leader give the clone up.
-fn check_size(bindings: usize, bytes: usize) -> Result<(), Refusal> {
-    if bindings > MAX_BINDINGS || bytes > MAX_BYTES {
-        return Err(Refusal::Invalid { why: "too many tables need a policy of their own in the clone".into() });
-    }
-    Ok(())
 }
