@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weft_core::access::guard::{Edit, Target, tables};
+use weft_core::access::guard::{Edit, Removals, Target, tables};
 use weft_core::entry::{Command, Cred};
 use weft_core::governance::audit::Event;
 use weft_core::ids::{Ino, VolumeId};
@@ -45,6 +45,23 @@ impl Request<'_> {
     pub(super) async fn edit(&self, group: &Group, edit: &Edit) -> Result<(), Refusal> {
         self.await_map().await;
         rebind(group, &self.enforcer.map, self.volume, edit).await
+    }
+
+    /// Precedes the removal of directories that may have come under a policy since a snapshot.
+    pub(crate) async fn keep_in_snapshots(
+        &self,
+        group: &Group,
+        cred: &Cred,
+        removals: &Removals,
+    ) -> Result<(), Refusal> {
+        if group.level()? < FeatureLevel::REFERENCES {
+            return Ok(());
+        }
+        let edit = group.read_local(|view| self.judging(view, cred, |judge| judge.before_removals(removals)))?;
+        match edit {
+            Some(edit) => self.edit(group, &edit).await,
+            None => Ok(()),
+        }
     }
 
     /// After a rollback, a map that is older than the client's would take the kept volume for the main one.

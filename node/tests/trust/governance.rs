@@ -280,7 +280,7 @@ async fn make_table(volume: &Volume, namespace: Ino) -> Ino {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clone_begins_with_the_policy_of_a_table_that_has_moved() {
+async fn a_table_that_has_moved_keeps_its_policy_in_snapshots_and_clones() {
     let (_machines, nodes, admin, _) = two().await;
     let (_, anna) = admin.add_user(user("anna", "1000")).await.unwrap();
     let (_, intern) = admin.add_user(user("intern", "1000")).await.unwrap();
@@ -289,7 +289,8 @@ async fn a_clone_begins_with_the_policy_of_a_table_that_has_moved() {
     let mkdir = async |dir| volume.mkdir(&root, Ino::ROOT, name(dir), 0o777).await.unwrap().ino;
 
     let staging = mkdir("staging").await;
-    let rows = write(&volume, make_table(&volume, staging).await, "rows", 10).await.unwrap();
+    let table = make_table(&volume, staging).await;
+    let rows = write(&volume, table, "rows", 10).await.unwrap();
     let open = write(&volume, staging, "open", 10).await.unwrap();
     let before = volume.take_snapshot(&root, name("before"), &[]).await.unwrap();
 
@@ -301,11 +302,19 @@ async fn a_clone_begins_with_the_policy_of_a_table_that_has_moved() {
     volume.rename(&root, Ino::ROOT, name("sales"), Ino::ROOT, name("moved"), RenameMode::NoReplace).await.unwrap();
     admin.clone_volume(&volume, &before, "clone", None).await.unwrap();
 
+    for file in ["rows", ".weft-table.json"] {
+        volume.unlink(&root, table, name(file)).await.unwrap();
+    }
+    volume.rmdir(&root, sales, name("pay")).await.unwrap();
+    admin.clone_volume(&volume, &before, "after-purge", None).await.unwrap();
+
     for (user, expected) in [(&anna, None), (&intern, Some(Refusal::Denied))] {
         let client = connect(&nodes[0], user).await.unwrap();
-        let clone = client.volume("clone").await.unwrap();
-        assert_eq!(refused(clone.open(&as_uid(1000), rows, true, false).await), expected);
-        assert_eq!(refused(clone.open(&as_uid(1000), open, true, false).await), None);
+        let named = async |name| client.volume(name).await.unwrap();
+        for copy in [named("clone").await, named("after-purge").await, named("root").await.at(&before)] {
+            assert_eq!(refused(copy.open(&as_uid(1000), rows, true, false).await), expected);
+            assert_eq!(refused(copy.open(&as_uid(1000), open, true, false).await), None);
+        }
     }
     let in_origin = volume.attachments(&root).await.unwrap().unwrap();
     assert!(in_origin.iter().all(|(path, _)| !path.starts_with("/staging")), "{in_origin:?}");

@@ -54,6 +54,8 @@ pub enum Edit {
         /// The policy.
         policy: String,
     },
+    /// Binds policies to directories that are about to be removed, in this volume and its later clones.
+    KeepInSnapshots(Vec<Bound>),
 }
 
 /// The list of a space while it is edited.
@@ -127,7 +129,8 @@ impl Edit {
                 MAX_BYTES as u64,
             )?;
         }
-        Ok(Some(Rebinding { bindings, adopted, labels, changes_rights: !matches!(self, Edit::Keep(_)) }))
+        let changes_rights = !matches!(self, Edit::Keep(_) | Edit::KeepInSnapshots(_));
+        Ok(Some(Rebinding { bindings, adopted, labels, changes_rights }))
     }
 }
 
@@ -195,6 +198,12 @@ impl<'a> Draft<'a> {
             Edit::Detach { path, policy } => self.detach(path, policy),
             Edit::Keep(moved) => {
                 moved.iter().for_each(|bound| self.add(self.scope.bind(bound.clone())));
+                self.prune().map(|()| None)
+            }
+            Edit::KeepInSnapshots(removed) => {
+                for bound in removed {
+                    self.add(Binding { bound: bound.clone(), owner: self.scope.volume.slot, volumes: vec![self.id()] });
+                }
                 self.prune().map(|()| None)
             }
             Edit::Mirror(theirs) => self.mirror(theirs).map(|()| None),

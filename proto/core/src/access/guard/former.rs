@@ -52,6 +52,11 @@ impl Removals {
         self.0.is_empty()
     }
 
+    /// Those that have policies.
+    pub(super) fn governed(&self) -> impl Iterator<Item = (Ino, &Policies)> {
+        self.0.iter().map(|(ino, dir)| (*ino, &dir.policies)).filter(|(_, policies)| !policies.is_empty())
+    }
+
     /// Whether a mutation can have any.
     pub fn are_possible(op: &Op) -> bool {
         match op {

@@ -23,6 +23,7 @@ mod paths;
 mod place;
 mod products;
 mod reads;
+mod removed_dirs;
 mod requests;
 mod results;
 mod runs;
