@@ -526,6 +526,7 @@ def test_a_table_that_was_not_registered_yet_keeps_its_policy_in_a_clone_and_a_r
     catalog.rename_table("staging.pay", "sales.pay")
 
     lake.weft("volume", "clone", f"{name}@then", f"{name}-clone")
+    catalog.drop_table("sales.pay")
     lake.weft("snapshot", "rollback", f"{name}@then")
     assert is_governed(f"/{name}-clone/staging/pay") and is_governed(f"/{name}/staging/pay")
 

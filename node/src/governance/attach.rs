@@ -47,17 +47,18 @@ impl Request<'_> {
         rebind(group, &self.enforcer.map, self.volume, edit).await
     }
 
-    /// Precedes the removal of directories that may have come under a policy since a snapshot.
+    /// Precedes the removal of directories and tables that may have come under a policy since a snapshot.
     pub(crate) async fn keep_in_snapshots(
         &self,
         group: &Group,
         cred: &Cred,
+        op: &Op,
         removals: &Removals,
     ) -> Result<(), Refusal> {
         if group.level()? < FeatureLevel::REFERENCES {
             return Ok(());
         }
-        let edit = group.read_local(|view| self.judging(view, cred, |judge| judge.before_removals(removals)))?;
+        let edit = group.read_local(|view| self.judging(view, cred, |judge| judge.before_removals(op, removals)))?;
         match edit {
             Some(edit) => self.edit(group, &edit).await,
             None => Ok(()),

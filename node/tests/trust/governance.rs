@@ -319,3 +319,24 @@ async fn a_table_that_has_moved_keeps_its_policy_in_snapshots_and_clones() {
     let in_origin = volume.attachments(&root).await.unwrap().unwrap();
     assert!(in_origin.iter().all(|(path, _)| !path.starts_with("/staging")), "{in_origin:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_that_was_renamed_to_a_governed_path_stays_closed_after_its_removal() {
+    let (_machines, nodes, admin, _) = two().await;
+    let (_, intern) = admin.add_user(user("intern", "1000")).await.unwrap();
+    let volume = admin.volume("root").await.unwrap();
+    let root = Cred::root();
+    let new = volume.mkdir(&root, Ino::ROOT, name("new"), 0o777).await.unwrap().ino;
+    let rows = write(&volume, new, "rows", 10).await.unwrap();
+    let before = volume.take_snapshot(&root, name("before"), &[]).await.unwrap();
+
+    set_policy(&admin, true, "!u:intern").await;
+    admin.attach_at(volume.info(), "/pay", "risk").await.unwrap();
+    volume.rename(&root, Ino::ROOT, name("new"), Ino::ROOT, name("pay"), RenameMode::NoReplace).await.unwrap();
+
+    volume.unlink(&root, new, name("rows")).await.unwrap();
+    volume.rmdir(&root, Ino::ROOT, name("pay")).await.unwrap();
+
+    let then = connect(&nodes[0], &intern).await.unwrap().volume("root").await.unwrap().at(&before);
+    assert_eq!(refused(then.open(&as_uid(1000), rows, true, false).await), Some(Refusal::Denied));
+}

@@ -53,8 +53,8 @@ impl Removals {
     }
 
     /// Those that have policies.
-    pub(super) fn governed(&self) -> impl Iterator<Item = (Ino, &Policies)> {
-        self.0.iter().map(|(ino, dir)| (*ino, &dir.policies)).filter(|(_, policies)| !policies.is_empty())
+    pub(super) fn governed(&self) -> impl Iterator<Item = Ino> {
+        self.0.iter().filter(|(_, dir)| !dir.policies.is_empty()).map(|(ino, _)| *ino)
     }
 
     /// Whether a mutation can have any.

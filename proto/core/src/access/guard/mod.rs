@@ -73,6 +73,7 @@ pub use open_files::check_open_file;
 pub use paths::{attachments, byte_quota, is_ledger, path_of};
 pub use products::{COPY_XATTR_PREFIX, Product, UnreadProduct};
 pub use reads::ReadFacts;
+pub use removed_dirs::dropped_tables;
 pub(crate) use requests::check_write_back;
 pub use requests::target_of;
 pub use results::{StoredResult, holds_artifacts, result_of};
