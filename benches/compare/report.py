@@ -1,4 +1,4 @@
-"""Markdown tables of figures. A ratio compares figures of one run only, since a machine's speed varies."""
+"""Markdown tables of figures. A ratio compares figures of one run if it can, since a machine's speed varies."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -28,7 +28,11 @@ class Ratio:
     def by_run(self, row: Sequence[Figure]) -> list[float]:
         ratios = []
         for own in (figure for figure in row if figure.system == self.system and figure.group != "cost"):
-            speeds = [other.speed for other in row if other.run == own.run and other.system in self.others]
+            speeds = []
+            for system in self.others:
+                theirs = [other for other in row if other.system == system]
+                nearest = min(theirs, key=lambda other: abs(other.run - own.run), default=None)
+                speeds += [nearest.speed] if nearest else []
             if speeds:
                 ratios.append(own.speed / max(speeds))
         return ratios
