@@ -129,7 +129,11 @@ async fn run_pass(group: &Arc<Group>, has_room: bool) -> Result<(), Refusal> {
     }
     let cuts = pending.cuts.into_iter().map(|(volume, ino)| Step::FinishCut { volume, ino });
     run_concurrently(group, cuts, CONCURRENCY).await?;
-    run_concurrently(group, batch_orphans(due.reap), CONCURRENCY / STEP_ORPHANS).await
+
+    // Policies and erasures find an open file by the directories above it.
+    let above = group.read_local(|view| machine::removed_parents(view, due.held.iter().copied()))?;
+    let reap = due.reap.into_iter().filter(|inode| !above.contains(inode)).collect();
+    run_concurrently(group, batch_orphans(reap), CONCURRENCY / STEP_ORPHANS).await
 }
 
 /// Leaves out the orphans of a volume that is gone.

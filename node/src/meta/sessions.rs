@@ -48,6 +48,8 @@ pub(crate) struct SessionTable {
     after: Option<InodeKey>,
     /// When the current page was started.
     turn: Option<Instant>,
+    /// Some orphans are not on the current page.
+    is_paged: bool,
 }
 
 /// An inode without a name.
@@ -107,6 +109,8 @@ impl<'a> Holders<'a> {
 pub(crate) struct Due {
     /// Orphan inodes that no session holds open.
     pub(crate) reap: Vec<InodeKey>,
+    /// Inodes that may be open, and may have been in a directory of `reap`.
+    pub(crate) held: BTreeSet<InodeKey>,
     /// Expired sessions.
     pub(crate) end: Vec<SessionKey>,
 }
@@ -197,7 +201,8 @@ impl SessionTable {
         let session = self.sessions.get_mut(&key)?;
         if self.rounds.contains(&round) {
             session.answered = round;
-            session.open = open.iter().filter(|inode| self.orphans.contains_key(inode)).copied().collect();
+            let may_be_orphan = |inode: &&InodeKey| self.is_paged || self.orphans.contains_key(inode);
+            session.open = open.iter().filter(may_be_orphan).copied().collect();
         }
 
         let latest = *self.latest.get(&key.1)?;
@@ -214,6 +219,7 @@ impl SessionTable {
     pub(crate) fn rotate_pages(&mut self, now: Instant, found: &[InodeKey], all: bool) {
         let began = *self.turn.get_or_insert(now);
         let alone = all && self.after.is_none();
+        self.is_paged = !alone;
         if alone || found.is_empty() || now.saturating_duration_since(began) >= PAGE_DURATION {
             self.after = found.last().copied().filter(|_| !all);
             self.turn = Some(now);
@@ -247,10 +253,21 @@ impl SessionTable {
             }
         }
 
+        let mut kept = Vec::new();
+        let mut newest_reaped = None;
         for (inode, (orphan, round)) in &self.orphans {
             if holders.get(&orphan.space).is_none_or(|holders| holders.have_closed(inode, *round)) {
                 due.reap.push(*inode);
+                newest_reaped = newest_reaped.max(Some(*round));
+            } else {
+                kept.push((*inode, *round));
             }
+        }
+
+        // A file is unlinked before its directory is removed, so it is of no later round.
+        if let Some(newest) = newest_reaped {
+            due.held.extend(kept.into_iter().filter(|(_, round)| *round <= newest).map(|(inode, _)| inode));
+            due.held.extend(holders.values().flat_map(|holders| &holders.open));
         }
         due
     }
@@ -308,6 +325,20 @@ mod tests {
         assert_eq!(table.exchange(B, after(start, 4), &[FILE]), []);
         assert_eq!(table.due(after(start, 4), &[A, B], &[ORPHAN]).reap, [FILE]);
         assert_eq!(table.due(after(start, 5), &[A, B], &[]), Due::default());
+    }
+
+    #[test]
+    fn an_open_file_on_another_page_is_held() {
+        let now = Instant::now();
+        let mut table = SessionTable::default();
+        table.lead(Some(now), 0);
+        let dir = Orphan { inode: (VolumeId(1), Ino(2)), ..ORPHAN };
+        table.rotate_pages(now, &[dir.inode], false);
+        table.due(now, &[A], &[dir]);
+
+        let round = table.note_open(A, 0, &[]).expect("a round");
+        table.note_open(A, round, &[FILE]);
+        assert_eq!(table.due(now, &[A], &[dir]), Due { reap: vec![dir.inode], held: [FILE].into(), end: Vec::new() });
     }
 
     #[test]

@@ -1,7 +1,9 @@
 //! A group's state machine: applying an entry yields a reply and a set of record changes.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use crate::access::guard;
 use crate::codec;
 pub use crate::deprecated::machine::*;
 use crate::entry::{Caller, Command, Cred, Entry};
@@ -410,6 +412,27 @@ pub fn pending_behind(
 /// The store failed.
 pub fn was_named(view: &dyn View, volume: VolumeId, orphan: Ino) -> Result<bool, ViewError> {
     Ok(records::get(view, &keys::orphan(volume, orphan))?.unwrap_or(true))
+}
+
+/// The removed directories above some inodes.
+///
+/// # Errors
+/// The store failed.
+pub fn removed_parents(
+    view: &dyn View,
+    inodes: impl IntoIterator<Item = (VolumeId, Ino)>,
+) -> Result<BTreeSet<(VolumeId, Ino)>, ViewError> {
+    let mut found = BTreeSet::new();
+    for (volume, ino) in inodes {
+        let Ok(layers) = guard::split(guard::seen(view, volume, None))? else { continue };
+        let removed = |ino| Ok::<_, ViewError>(records::inode_if(&layers, volume, ino)?.filter(|is| is.nlink == 0));
+
+        let mut below = removed(ino)?;
+        while let Some(parent) = below.map(|inode| inode.parent) {
+            below = removed(parent)?.filter(|_| found.insert((volume, parent)));
+        }
+    }
+    Ok(found)
 }
 
 /// [`pending`] with the maximum limit.
