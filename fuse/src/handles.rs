@@ -18,6 +18,8 @@ pub(crate) struct OpenFile {
     pub(crate) writable: bool,
     /// Whether writes bypass the page cache.
     pub(crate) direct: bool,
+    /// It was sealed or in a snapshot at the open. Its pages need no lease, and a task checks that it may still be read.
+    pub(crate) is_immutable: bool,
     /// The owners that acquired `fcntl` locks through this handle, and for which the kernel has reported no close
     /// since.
     pub(crate) lockers: Mutex<BTreeSet<u64>>,

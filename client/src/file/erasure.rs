@@ -68,8 +68,34 @@ impl File {
     /// then wait for the leader, or fail.
     #[doc(hidden)]
     pub async fn may_stay_cached(&self, period: Duration) -> bool {
-        let check = self.check_erasure(CHECK_INTERVAL.saturating_sub(period));
+        let max_age = CHECK_INTERVAL.saturating_sub(period);
+        let check = async {
+            if !self.volume().is_live() {
+                return self.check_erasure(max_age).await;
+            }
+            // An erasure or a lost right would have recalled the lease.
+            if self.is_leased_since_check() {
+                return Ok(());
+            }
+            self.handle.state.revalidate(&self.handle.cred).await?;
+            self.check_erasure(max_age.saturating_sub(CACHE_TIMEOUT)).await
+        };
         matches!(timeout(CACHE_TIMEOUT, check).await, Ok(Ok(())))
+    }
+
+    /// Whether the last renewal of the client's read leases in the file's volume still holds.
+    #[doc(hidden)]
+    pub fn are_leases_renewed(&self) -> bool {
+        let volume = self.volume();
+        volume.client.shared.are_reads_held(volume.id())
+    }
+
+    fn is_leased_since_check(&self) -> bool {
+        let (asked, is_erased) = {
+            let last = self.handle.erasure.lock();
+            (last.asked, last.erased.is_some())
+        };
+        !is_erased && self.cached_attr().is_some_and(|attr| !self.volume().attr_cache_ttl(&attr, asked).is_zero())
     }
 
     pub(super) async fn check_not_erased(&self) -> Result<()> {

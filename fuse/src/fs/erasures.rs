@@ -1,4 +1,5 @@
-//! Drops the kernel's pages of an open snapshot file once it may be erased. No lease covers them, so no recall does.
+//! Drops the kernel's pages of an open sealed or snapshot file once it may be erased or denied. They need no lease, so no
+//! recall drops them.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,20 +13,27 @@ const INTERVAL: Duration = Duration::from_secs(1);
 impl State {
     pub(super) fn watch_for_erasure(&self, handle: HandleId) {
         if let Some(open) = self.handles.file(handle)
-            && !open.file.volume().is_live()
+            && open.is_immutable
             && let Some(kernel) = self.kernel.get()
         {
-            tokio::spawn(watch(Arc::downgrade(&open), kernel.clone()));
+            tokio::spawn(watch(Arc::downgrade(&open), version_of(&open), kernel.clone()));
         }
     }
 }
 
+fn version_of(open: &OpenFile) -> Option<u64> {
+    open.file.cached_attr().map(|attr| attr.version)
+}
+
 /// Runs until the release, because another handle may fill the cache again.
-async fn watch(open: Weak<OpenFile>, kernel: Weak<dyn Invalidate>) {
+async fn watch(open: Weak<OpenFile>, mut version: Option<u64>, kernel: Weak<dyn Invalidate>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         let Some(open) = open.upgrade() else { return };
-        if open.file.may_stay_cached(INTERVAL).await {
+        let may_stay = open.file.may_stay_cached(INTERVAL).await;
+        // A mirror takes over whatever its source has under an inode number.
+        let before = std::mem::replace(&mut version, version_of(&open));
+        if may_stay && version == before {
             continue;
         }
 

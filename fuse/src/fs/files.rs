@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use tokio::time::Instant;
 use weft_client::{AllocateMode, Attr, Cred, File, LockKind, Refusal, SetAttr};
+use weft_core::namespace::flags::Flags;
 
 use super::append::{page_size, unlocked_end};
 use super::names::{CreateMode, permissions};
@@ -94,8 +95,8 @@ impl State {
     /// Creates the handle of an open file, with close-to-open consistency.
     ///
     /// The kernel refetches the size if it has that of another version. It keeps its pages only if they are of this
-    /// version and the file has been leased since `asked`. Without a lease no invalidation would arrive, and the kernel
-    /// never rereads a cached page.
+    /// version, and the file is immutable or has been leased since `asked`. Without a lease no invalidation would arrive,
+    /// and the kernel never rereads a cached page.
     async fn opened(&self, node: NodeId, file: File, attr: &Attr, cred: Cred, flags: i32, asked: Instant) -> Opened {
         let (_, writable) = access_mode(flags);
         let held = !file.volume().attr_cache_ttl(attr, asked).is_zero();
@@ -104,7 +105,8 @@ impl State {
         if !known.attributes {
             self.invalidator.drop_attributes(node).await;
         }
-        let keep_cache = known.pages && held;
+        let is_immutable = !file.volume().is_live() || attr.flags().has(Flags::SEALED);
+        let keep_cache = known.pages && (held || is_immutable);
         let reader = self.notes_reads(file.volume(), flags).then_some(cred);
         // The library reports the other reads, which keep data warm although this mount shows no new atime.
         if reader.is_some() || *self.atime_policy.lock() == AtimePolicy::Never || flags & libc::O_NOATIME != 0 {
@@ -130,6 +132,7 @@ impl State {
                 reader,
                 writable,
                 direct,
+                is_immutable,
                 lockers: Default::default(),
             }),
             keep_cache,
@@ -254,7 +257,7 @@ impl State {
             self.short_read(node, offset, read_end).await;
         }
         // If another client has moved the file, the lease is on its former directory.
-        if !leased || open.file.parent() != home {
+        if !open.is_immutable && (!leased || open.file.parent() != home) {
             self.drop_pages_later(node);
         }
         // The kernel invalidates its cached atime itself after a read.

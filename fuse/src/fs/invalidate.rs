@@ -282,7 +282,9 @@ impl State {
         let open = self.handles.all_files().into_iter().filter(|open| {
             let of_volume = open.file.volume().is_live() && open.file.volume().id() == invalidation.volume;
             let is_in_dirs = || open.file.parent().is_some_and(|home| wanted.dirs.contains(&home));
-            of_volume && (wanted.changed.contains(&open.file.ino()) || is_in_dirs())
+            // Without a leader, its own check would end the reads later than the lease does.
+            let outlasts_recall = || open.is_immutable && open.file.are_leases_renewed();
+            of_volume && (wanted.changed.contains(&open.file.ino()) || is_in_dirs() && !outlasts_recall())
         });
         let mut open: BTreeSet<NodeId> = open.map(|open| open.node).collect();
         if items.is_empty() && open.is_empty() {

@@ -61,7 +61,7 @@ fn an_open_file_keeps_its_policies_when_its_directory_is_gone() {
     admin.run(
         "weft user add anna --uids '*' --out anna; weft volume create v; weft mkdir -p /v/{data/removed,other}
          weft policy create data --read 'r:admin | u:anna' --write 'r:admin | u:anna'
-         weft policy create other --read r:admin --write 'r:admin | u:anna'
+         weft policy create other --read r:admin --write r:admin
          for name in data other; do weft policy attach $name /v/$name; done
          for version in 1 2; do
              echo $version | weft put -q - /v/data/removed/file; weft model publish weft:/v/data/removed /v/data/model
@@ -74,8 +74,17 @@ fn an_open_file_keeps_its_policies_when_its_directory_is_gone() {
     let read_all = || open.iter().for_each(|file| file.read_exact_at(&mut [0], 0).unwrap());
     read_all();
 
-    // A handle learns its version after a second, and is checked every five.
-    admin.run("sleep 2; weft rm -r /v/data/removed; weft model retire /v/data/model@1; sleep 6");
+    // A handle is checked every five seconds.
+    admin.run("weft rm -r /v/data/removed; weft model retire /v/data/model@1; sleep 6");
+    read_all();
+
+    // A new leader has not seen the removal.
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start();
+    cluster.wait_healthy();
+    for file in &open {
+        file.metadata().unwrap();
+    }
     read_all();
 
     // Anna may still write.
@@ -83,4 +92,42 @@ fn an_open_file_keeps_its_policies_when_its_directory_is_gone() {
     for (name, file) in names.iter().zip(&open) {
         wait_for(&format!("the denial of {name}"), || file.read_at(&mut [0], 0).is_err());
     }
+}
+
+#[test]
+#[ignore = "system tier: needs a mount"]
+fn a_release_stays_cached_across_recalls_until_the_right_is_lost() {
+    const BYTES: usize = 4 << 20;
+    let mut cluster = Cluster::start_secure(3);
+    let admin = cluster.shell();
+    admin.run(&format!(
+        "weft user add anna --uids '*' --out anna; weft volume create v; head -c {BYTES} /dev/urandom > weights
+         weft policy create p --read 'r:admin | u:anna' --write r:admin; weft policy attach p /v
+         weft model publish weights /v/model"
+    ));
+
+    let mut mount = cluster.mount_as(Some(&admin.directory.join("anna")));
+    let io = format!("/proc/{}/io", mount.child().unwrap().id());
+    let sent_to_kernel = || -> usize {
+        let text = fs::read_to_string(&io).unwrap();
+        text.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
+    };
+    let file = File::open(mount.path.join("v/model/1/weights")).unwrap();
+    let mut weights = vec![0; BYTES];
+    file.read_exact_at(&mut weights, 0).unwrap();
+    let before = sent_to_kernel();
+
+    // Like a new leader, this recalls all her leases.
+    let recalled = || (0..3).filter_map(|node| cluster.metric(node, "weft_leases_recalled_total")).sum::<u64>();
+    let earlier = recalled();
+    admin.run("weft user set anna --group risk");
+    wait_for("the recall", || recalled() > earlier);
+    admin.run("sleep 3");
+
+    file.read_exact_at(&mut weights, 0).unwrap();
+    assert!(weights == fs::read(admin.directory.join("weights")).unwrap());
+    assert!(sent_to_kernel() - before < BYTES / 2, "the file was fetched again");
+
+    admin.run("weft policy set p --read r:admin");
+    wait_for("the denial", || file.read_at(&mut [0], 0).is_err());
 }
