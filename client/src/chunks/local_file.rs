@@ -4,7 +4,7 @@
 use std::fs::{File, Metadata};
 use std::io::{self, IoSliceMut};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
@@ -73,13 +73,17 @@ impl LocalFile {
         let lead = at as usize % ALIGN;
         let span = (lead + len).next_multiple_of(ALIGN);
 
-        let mut buffer = vec![0; span + ALIGN];
+        let mut buffer: Vec<u8> = Vec::with_capacity(span + ALIGN);
         let start = buffer.as_ptr().align_offset(ALIGN).min(ALIGN);
+        buffer.resize(start, 0);
 
-        match direct.read_at(&mut buffer[start..start + span], at - lead as u64) {
-            Ok(count) if count >= lead + len => Ok(Bytes::from(buffer).slice(start + lead..start + lead + len)),
-            _ => self.read(at, len),
-        }
+        let count = match pread(direct, &mut buffer.spare_capacity_mut()[..span], at - lead as u64) {
+            Ok((read, _)) if read.len() >= lead + len => read.len(),
+            _ => return self.read(at, len),
+        };
+        // SAFETY: the call has initialised `count` bytes after the existing ones.
+        unsafe { buffer.set_len(start + count) };
+        Ok(Bytes::from(buffer).slice(start + lead..start + lead + len))
     }
 }
 

@@ -113,7 +113,9 @@ impl State {
         let mut added = false;
         let mut refetched = 0;
         while !(state.end && state.fetched.is_empty()) {
-            if !self.current(&dir, state, plus) {
+            // Names alone are copied without waiting, so one check serves the whole reply.
+            let is_checked = added && !plus && !state.fetched.is_empty();
+            if !is_checked && !self.current(&dir, state, plus) {
                 if added {
                     // Return the entries so far; the kernel will request the rest.
                     return Ok(());
@@ -219,12 +221,13 @@ impl State {
         if let Some(st_ino) = self.snapshot_ino(&place.volume, entry)? {
             return Ok(Converted::plain(DirItem { name, next, st_ino, kind: Kind::Directory, attr: None }));
         }
+        if !plus && let Dirent::Inode { ino, kind } = entry.dirent {
+            let st_ino = st_ino(place.volume.view(), ino);
+            return Ok(Converted::plain(DirItem { name, next, st_ino, kind, attr: None }));
+        }
+
         let asked_now = Instant::now();
         let (volume, attr, above) = match entry.dirent {
-            Dirent::Inode { ino, kind } if !plus => {
-                let st_ino = st_ino(place.volume.view(), ino);
-                return Ok(Converted::plain(DirItem { name, next, st_ino, kind, attr: None }));
-            }
             Dirent::Inode { ino, .. } => match &entry.attr {
                 Some(attr) => (place.volume.clone(), attr.clone(), None),
                 None => match place.volume.getattr(&dir.cred, ino).await {

@@ -60,6 +60,12 @@ impl Shared {
         leases.map_or(Duration::ZERO, |leases| leases.inner.lock().attr_ttl(dir, ino, asked, Instant::now()))
     }
 
+    /// Whether the term that all read leases in a volume share has not ended.
+    pub(crate) fn are_reads_held(&self, volume: VolumeId) -> bool {
+        let leases = self.leases.find(volume).filter(|leases| !leases.session.ended());
+        leases.is_some_and(|leases| leases.inner.lock().reads.are_held(Instant::now()))
+    }
+
     /// The TTL of an inode's entry in `dir`.
     pub(crate) fn sure_of_name(&self, volume: VolumeId, dir: Ino, attr: &Attr, asked: Instant) -> Duration {
         let settled = attr.ctime.after(STABLE_AGE) <= self.parts.clock.now();
