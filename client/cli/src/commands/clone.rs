@@ -84,7 +84,8 @@ pub(crate) async fn clone(
 /// The cluster gives a clone's tables the policies that they have in the origin. That only informs, so a failure is ignored.
 async fn note_moved_policies(clone: &Volume, origin: &Volume) {
     let attached = async |volume: &Volume| volume.client().attachments_in(&system::cred(), volume.info()).await;
-    let (Ok(own), Ok(inherited)) = (attached(clone).await, attached(origin).await) else { return };
+    let Ok(own) = attached(clone).await else { return };
+    let Ok(inherited) = attached(origin).await else { return };
 
     let name = &origin.info().name;
     for (path, mut policies) in own {

@@ -134,6 +134,29 @@ impl Edit {
     }
 }
 
+/// Whether a policy is bound to a path, or to a directory that one of the volumes or of their snapshots has.
+pub(super) fn is_needed(view: &dyn View, volumes: &[VolumeId], bound: &Bound) -> Result<bool, Fail> {
+    if bound.dir.is_none() {
+        return Ok(true);
+    }
+    for volume in volumes {
+        if locate(&seen(view, *volume, None)?, *volume, bound)?.is_some() {
+            return Ok(true);
+        }
+    }
+
+    for volume in volumes {
+        let mut epoch = Epoch(0);
+        while let Some(next) = snapshot::above(view, *volume, epoch)? {
+            epoch = next.epoch;
+            if locate(&Layers::at(view, *volume, epoch)?, *volume, bound)?.is_some() {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
 fn at(path: &[Name], policy: &str) -> Bound {
     Bound { policy: policy.into(), path: path.to_vec(), dir: None }
 }
@@ -256,7 +279,7 @@ impl<'a> Draft<'a> {
         // The source prunes the binding of a deleted directory, which a snapshot or a clone here may still have.
         let is_attached = theirs.contains(&Bound { dir: None, ..bound.clone() });
         let was_pruned = is_attached && locate(&self.layers()?, self.id(), bound)?.is_none();
-        Ok(was_pruned && self.is_needed(&self.volumes()?, bound)?)
+        Ok(was_pruned && is_needed(self.view, &self.volumes()?, bound)?)
     }
 
     /// Whether a policy is attached at a path, and not by the mirror's source.
@@ -376,32 +399,10 @@ impl<'a> Draft<'a> {
         for mut binding in std::mem::take(&mut self.list) {
             let is_everywhere = binding.volumes.is_empty();
             binding.volumes.retain(|id| all.contains(id) || self.scope.related.iter().any(|new| new.id == *id));
-            if (is_everywhere || !binding.volumes.is_empty()) && self.is_needed(&all, &binding.bound)? {
+            if (is_everywhere || !binding.volumes.is_empty()) && is_needed(self.view, &all, &binding.bound)? {
                 self.list.push(binding);
             }
         }
         Ok(())
-    }
-
-    fn is_needed(&self, volumes: &[VolumeId], bound: &Bound) -> Result<bool, Fail> {
-        if bound.dir.is_none() {
-            return Ok(true);
-        }
-        for volume in volumes {
-            if locate(&seen(self.view, *volume, None)?, *volume, bound)?.is_some() {
-                return Ok(true);
-            }
-        }
-
-        for volume in volumes {
-            let mut epoch = Epoch(0);
-            while let Some(next) = snapshot::above(self.view, *volume, epoch)? {
-                epoch = next.epoch;
-                if locate(&Layers::at(self.view, *volume, epoch)?, *volume, bound)?.is_some() {
-                    return Ok(true);
-                }
-            }
-        }
-        Ok(false)
     }
 }

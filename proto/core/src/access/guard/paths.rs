@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
+use super::edit::is_needed;
 use super::place::{descend, locate};
 use super::{Judge, Subject, Target, seen, split};
 use crate::access::EXECUTE;
@@ -11,6 +12,7 @@ use crate::ids::{Ino, VolumeId};
 use crate::keys;
 use crate::name::Name;
 use crate::namespace::bindings::Bound;
+use crate::namespace::clone;
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
 use crate::namespace::inode::Dirent;
@@ -103,9 +105,13 @@ pub fn attachments(
             bounds.extend(locate(&layers, volume, &bound)?.map(|_| bound));
         }
 
+        let with_origins: Vec<VolumeId> =
+            clone::ancestry(view, volume)?.into_iter().map(|(holder, _)| holder).collect();
         for bound in bounds {
             let query = match locate(&layers, volume, &bound)? {
                 Some((ino, _)) => Query::Getattr { ino },
+                // The next edit removes it.
+                None if !is_needed(view, &with_origins, &bound)? => continue,
                 None => Query::Access { ino: descend(&layers, volume, Ino::ROOT, &bound.path)?.0, mask: EXECUTE },
             };
             if governs(subject.user, subject.tenant) || judge.query(&query)?.is_ok() {
