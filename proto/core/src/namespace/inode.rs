@@ -67,7 +67,7 @@ pub struct Inode {
     /// directory in which it was last linked, or 0 if unknown. That link may be gone, so it is only a hint for finding
     /// the inode's names.
     pub parent: Ino,
-    /// A symlink's target; empty otherwise.
+    /// A symlink's target, or the last name of a removed directory; empty otherwise.
     pub target: Bytes,
     /// The access ACL, unless the mode bits express it fully.
     pub acl: Option<Acl>,

@@ -5,7 +5,9 @@ use crate::codec;
 use crate::entry::Cred;
 use crate::ids::{ClientId, Ino, VolumeId};
 use crate::keys;
+use crate::level::FeatureLevel;
 use crate::limits::MAX_CHANGES;
+use crate::machine;
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
@@ -346,6 +348,14 @@ impl Tx<'_> {
         }
         self.put_inode(ino, &inode);
         self.attr(ino, &inode)
+    }
+
+    /// As [`Tx::drop_link`]. A directory keeps its name, by which the policies of paths still find its open files.
+    pub(crate) fn drop_name(&mut self, name: &Name, ino: Ino, mut inode: Inode) -> Result<Attr, Fail> {
+        if inode.kind == Kind::Directory && machine::has_level(self.group, FeatureLevel::REFERENCES)? {
+            inode.target = name.as_bytes().to_vec().into();
+        }
+        Ok(self.drop_link(ino, inode))
     }
 
     /// Makes an inode an orphan. `named` is false for an `O_TMPFILE` file, which may still be linked.

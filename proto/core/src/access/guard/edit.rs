@@ -157,6 +157,17 @@ pub(super) fn is_needed(view: &dyn View, volumes: &[VolumeId], bound: &Bound) ->
     Ok(false)
 }
 
+/// Whether a policy is bound to a directory that is not reclaimed yet, even if it is removed.
+fn may_hold_open_files(view: &dyn View, volumes: &[VolumeId], bound: &Bound) -> Result<bool, Fail> {
+    let Some((ino, _)) = bound.dir else { return Ok(false) };
+    for volume in volumes {
+        if records::inode_if(&seen(view, *volume, None)?, *volume, ino)?.is_some_and(|dir| bound.is_on(ino, &dir)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 fn at(path: &[Name], policy: &str) -> Bound {
     Bound { policy: policy.into(), path: path.to_vec(), dir: None }
 }
@@ -399,7 +410,10 @@ impl<'a> Draft<'a> {
         for mut binding in std::mem::take(&mut self.list) {
             let is_everywhere = binding.volumes.is_empty();
             binding.volumes.retain(|id| all.contains(id) || self.scope.related.iter().any(|new| new.id == *id));
-            if (is_everywhere || !binding.volumes.is_empty()) && is_needed(self.view, &all, &binding.bound)? {
+            if (is_everywhere || !binding.volumes.is_empty())
+                && (is_needed(self.view, &all, &binding.bound)?
+                    || may_hold_open_files(self.view, &all, &binding.bound)?)
+            {
                 self.list.push(binding);
             }
         }

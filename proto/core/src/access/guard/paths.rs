@@ -110,7 +110,7 @@ pub fn attachments(
         for bound in bounds {
             let query = match locate(&layers, volume, &bound)? {
                 Some((ino, _)) => Query::Getattr { ino },
-                // The next edit removes it.
+                // An edit removes it once the directory is reclaimed.
                 None if !is_needed(view, &with_origins, &bound)? => continue,
                 None => Query::Access { ino: descend(&layers, volume, Ino::ROOT, &bound.path)?.0, mask: EXECUTE },
             };

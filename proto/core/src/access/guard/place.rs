@@ -225,6 +225,10 @@ impl<'a> Step<'a, '_> {
         let has_one_name = inode.kind == Kind::Directory || inode.nlink == 1;
         let through =
             |name: &Name| -> Vec<_> { ways.iter().map(|run| self.index.through(run, self.depth, name)).collect() };
+        let is_removed_dir = inode.kind == Kind::Directory && inode.nlink == 0;
+        if is_removed_dir && let Ok(name) = Name::parse(inode.target.to_vec()) {
+            return Ok(through(&name));
+        }
         if has_one_name
             && let Some(name) = self.index.hint(ino)
             && self.leads_to(&name, ino)?
@@ -241,8 +245,8 @@ impl<'a> Step<'a, '_> {
                 rest = &rest[run.len()..];
             }
         }
-        // A removed directory could have had any of the names.
-        if inode.kind == Kind::Directory && inode.nlink == 0 {
+        // It was removed by a mirror or at a lower feature level, and could have had any of the names.
+        if is_removed_dir {
             return Ok(runs);
         }
 
