@@ -20,6 +20,8 @@ pub(crate) struct OpenFile {
     pub(crate) direct: bool,
     /// It was sealed or in a snapshot at the open. Its pages need no lease, and a task checks that it may still be read.
     pub(crate) is_immutable: bool,
+    /// A shared mount has opened it for another user than the one who mounted.
+    pub(crate) is_guests: bool,
     /// The owners that acquired `fcntl` locks through this handle, and for which the kernel has reported no close
     /// since.
     pub(crate) lockers: Mutex<BTreeSet<u64>>,
@@ -77,6 +79,12 @@ impl Handles {
         let inner = self.inner.lock();
         let (_, number) = inner.by_node.range((node, 0)..=(node, u64::MAX)).next()?;
         inner.files.get(number).cloned()
+    }
+
+    pub(crate) fn all_of_node(&self, node: NodeId) -> Vec<Arc<OpenFile>> {
+        let inner = self.inner.lock();
+        let open = inner.by_node.range((node, 0)..=(node, u64::MAX));
+        open.filter_map(|(_, number)| inner.files.get(number).cloned()).collect()
     }
 
     /// Records that a lock owner closed a descriptor of the file. That releases its locks, through whichever handle it

@@ -13,7 +13,7 @@ use weft_core::governance::hints::Birth;
 use weft_core::governance::{GovernAnswer, VolumeAsk};
 use weft_core::ids::Ino;
 use weft_core::namespace::flags::Flags;
-use weft_core::refusal::Reason;
+use weft_core::refusal::{Reason, Refusal};
 
 use super::File;
 use crate::error::{Error, Result};
@@ -81,6 +81,16 @@ impl File {
             self.check_erasure(max_age.saturating_sub(CACHE_TIMEOUT)).await
         };
         matches!(timeout(CACHE_TIMEOUT, check).await, Ok(Ok(())))
+    }
+
+    /// Whether it was opened for a guest of a shared mount, who may read it no more.
+    #[doc(hidden)]
+    pub async fn is_denied_to_guest(&self) -> bool {
+        let check = async {
+            self.handle.state.revalidate(&self.handle.cred).await?;
+            self.check_erasure(CHECK_INTERVAL - CACHE_TIMEOUT).await
+        };
+        self.handle.cred.is_guest() && check.await.is_err_and(|error| error.refusal() == Some(&Refusal::Denied))
     }
 
     /// Whether the last renewal of the client's read leases in the file's volume still holds.

@@ -76,9 +76,7 @@ impl State {
             return Err(Errno(libc::ESTALE));
         }
 
-        let opened = self.opened(node, file, &attr, cred, flags, asked).await;
-        self.watch_for_erasure(opened.handle);
-        Ok(opened)
+        Ok(self.opened(node, file, &attr, cred, flags, asked).await)
     }
 
     /// Whether the kernel would drop current pages of a large file, only because its lease has ended.
@@ -107,6 +105,7 @@ impl State {
         }
         let is_immutable = !file.volume().is_live() || attr.flags().has(Flags::SEALED);
         let keep_cache = known.pages && (held || is_immutable);
+        let is_guests = cred.is_guest();
         let reader = self.notes_reads(file.volume(), flags).then_some(cred);
         // The library reports the other reads, which keep data warm although this mount shows no new atime.
         if reader.is_some() || *self.atime_policy.lock() == AtimePolicy::Never || flags & libc::O_NOATIME != 0 {
@@ -123,21 +122,14 @@ impl State {
         self.inodes.cached(node, attr.version);
         // Otherwise the kernel sends the parts of a large direct append at once, and their order is lost.
         let direct = writable && flags & libc::O_APPEND != 0 && flags & libc::O_DIRECT != 0;
-        Opened {
-            // If the file is being locked, every close must be seen, to release the locks.
-            no_flush: !writable && !file.was_locked(),
-            handle: self.handles.open_file(OpenFile {
-                node,
-                file,
-                reader,
-                writable,
-                direct,
-                is_immutable,
-                lockers: Default::default(),
-            }),
-            keep_cache,
-            direct,
-        }
+        // If the file is being locked, every close must be seen, to release the locks.
+        let no_flush = !writable && !file.was_locked();
+
+        let lockers = Default::default();
+        let open = OpenFile { node, file, reader, writable, direct, is_immutable, is_guests, lockers };
+        let handle = self.handles.open_file(open);
+        self.watch_for_erasure(handle);
+        Opened { no_flush, handle, keep_cache, direct }
     }
 
     /// Invalidating only attributes takes no kernel lock, so it needs no separate thread.
@@ -251,6 +243,10 @@ impl State {
             leased = open.file.acquire_read_lease() => leased,
             () = self.kernel_cache.pages.bypass_lease(node) => false,
         };
+        if !leased && !open.is_guests && self.mounter.is_some() {
+            Box::pin(self.check_guests(node)).await?;
+        }
+
         let bytes = open.file.read_parts(offset, len as usize).await?;
         let read_end = offset + bytes.iter().map(|part| part.len() as u64).sum::<u64>();
         if read_end < expected {

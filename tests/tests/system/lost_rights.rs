@@ -59,23 +59,25 @@ fn an_open_file_keeps_its_policies_when_its_directory_is_gone() {
     let mut cluster = Cluster::start_secure(1);
     let admin = cluster.shell();
     admin.run(
-        "weft user add anna --uids '*' --out anna; weft volume create v; weft mkdir -p /v/{data/removed,other}
+        "weft user add anna --uids '*' --out anna; weft volume create v; weft mkdir -p /v/{data/removed,other,free,a/moved}
          weft policy create data --read 'r:admin | u:anna' --write 'r:admin | u:anna'
          weft policy create other --read r:admin --write r:admin
          for name in data other; do weft policy attach $name /v/$name; done
+         for dir in free a/moved; do echo 1 | weft put -q - /v/$dir/file; done
+         weft policy attach data /v/a/moved; weft mv /v/a/moved /v/moved
          for version in 1 2; do
              echo $version | weft put -q - /v/data/removed/file; weft model publish weft:/v/data/removed /v/data/model
          done",
     );
 
     let mount = cluster.mount_as(Some(&admin.directory.join("anna")));
-    let names = ["removed/file", "model/1/file"];
-    let open = names.map(|name| File::open(mount.path.join("v/data").join(name)).unwrap());
+    let names = ["data/removed/file", "data/model/1/file", "moved/file", "free/file"];
+    let open = names.map(|name| File::open(mount.path.join("v").join(name)).unwrap());
     let read_all = || open.iter().for_each(|file| file.read_exact_at(&mut [0], 0).unwrap());
     read_all();
 
     // A handle is checked every five seconds.
-    admin.run("weft rm -r /v/data/removed; weft model retire /v/data/model@1; sleep 6");
+    admin.run("weft rm -r /v/{data/removed,moved,free}; weft model retire /v/data/model@1; weft policy attach other /v/a; sleep 6");
     read_all();
 
     // A new leader has not seen the removal.
@@ -89,9 +91,10 @@ fn an_open_file_keeps_its_policies_when_its_directory_is_gone() {
 
     // Anna may still write.
     admin.run("weft policy set data --read r:admin");
-    for (name, file) in names.iter().zip(&open) {
+    for (name, file) in names.iter().zip(&open[..3]) {
         wait_for(&format!("the denial of {name}"), || file.read_at(&mut [0], 0).is_err());
     }
+    open[3].read_exact_at(&mut [0], 0).unwrap();
 }
 
 #[test]
@@ -130,4 +133,30 @@ fn a_release_stays_cached_across_recalls_until_the_right_is_lost() {
 
     admin.run("weft policy set p --read r:admin");
     wait_for("the denial", || file.read_at(&mut [0], 0).is_err());
+}
+
+#[test]
+#[ignore = "system tier: needs a mount"]
+fn a_denied_guest_gets_no_pages_from_the_mounters_reads() {
+    let mut cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        "weft user add anna --uids '*' --out anna; weft volume create v; echo secret > file
+         weft policy create p --read 'r:admin | u:anna' --write r:admin; weft policy attach p /v
+         weft model publish file /v/model",
+    );
+
+    let mount = cluster.mount_as(Some(&admin.directory.join("anna")));
+    admin.with("M", &mount.path).run(
+        r#"cd $M/v/model/1; exec 3<file
+           coproc setpriv --reuid 4242 --regid 4242 --clear-groups bash -c 'exec 4<file 3<&-; echo open; read; cat <&4'
+           exec 5<&${COPROC[0]}; guest=$COPROC_PID; read <&5
+
+           weft policy set p --strict; sleep 6
+           cat <&3 || true
+           echo >&${COPROC[1]}; test -z "$(cat <&5)"
+
+           wait $guest || true
+           timeout 30 sh -c 'until cat file; do sleep 0.1; done'"#,
+    );
 }
