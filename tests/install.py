@@ -150,7 +150,7 @@ def check(machines, share):
 
 def check_beside_a_node(node, share):
     """A gateway and mounts on a node's machine."""
-    node.sh("cp gateway.credential mount.credential /etc/weft/")
+    node.sh("install -Dm600 gateway.credential /etc/weft/gateway/credential; cp mount.credential /etc/weft/")
     node.sh(f"(grep ^WEFT_ {share}/gateway.env; echo OPTIONS=--s3 127.0.0.1:7480) >/etc/weft/gateway.env")
     node.sh("systemctl start weft-gateway; head -c 20M /dev/urandom >big; weft put big /notes/")
 

@@ -134,6 +134,12 @@ impl Client {
         first_details(self.call_keys(Cred::root(), Ask::Assume(assume)).await?.keys)
     }
 
+    /// Fails once a request that began with the key must end.
+    pub(crate) async fn confirm_key(&self, id: &str) -> Result<()> {
+        let assume = pb::AssumeKey { id: parse_id(id)?, is_running: true, ..pb::AssumeKey::default() };
+        self.call_keys(Cred::root(), Ask::Assume(assume)).await.map(drop)
+    }
+
     pub(crate) async fn note_key_use(&self, id: &str) -> Result<()> {
         self.call_keys(Cred::root(), Ask::NoteUse(parse_id(id)?)).await.map(drop)
     }
@@ -155,7 +161,7 @@ impl Client {
     /// As [`Client::access_key_secret`].
     pub async fn assume_access_key(&self, id: &str) -> Result<Option<Credential>> {
         let key = KeyType::default().generate()?;
-        let assume = pb::AssumeKey { id: parse_id(id)?, public_key: key.public.clone().into() };
+        let assume = pb::AssumeKey { id: parse_id(id)?, public_key: key.public.clone().into(), is_running: false };
         let certificate = self.call_keys(Cred::root(), Ask::Assume(assume)).await?.certificate;
         Ok(certificate.map(|pb::Certificate { own, authorities, until }| {
             Credential::of(own.to_vec(), key.private, authorities.iter().map(|der| der.to_vec()), until)
@@ -169,17 +175,12 @@ impl Client {
 
     /// As [`Client::call_newer_keys`], for the requests of any level.
     pub(crate) async fn call_keys_of(&self, needed: FeatureLevel, cred: Cred, ask: Ask) -> Result<pb::KeysReply> {
-        let reply = self.call_keys(cred, ask).await;
-        if matches!(&reply, Err(Error::Refused(Refusal::Invalid { .. }))) {
-            let reports = self.node_reports(&self.cluster_map()).await;
-            crate::cluster_level(&reports).map_or(Ok(()), |level| level.require(needed))?;
-        }
-        reply
+        self.or_upgrade_required(needed, self.call_keys(cred, ask).await).await
     }
 
     async fn call_keys(&self, cred: Cred, ask: Ask) -> Result<pb::KeysReply> {
         let shared = &self.shared;
-        let cred = &cred;
+        let cred = &*shared.adopt(&cred);
         let ask = &ask;
         let call = |addr: String, call: crate::servers::Call| async move {
             let deadline_ms = u32::try_from(call.wait.as_millis()).unwrap_or(u32::MAX);

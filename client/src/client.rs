@@ -72,6 +72,8 @@ pub(crate) struct Shared {
     pub(crate) read_reports: ReadReports,
     pub(crate) atimes: Atimes,
     pub(crate) cluster_clock: ClusterClock,
+    /// The effective uid of a real process.
+    pub(crate) process_uid: std::sync::OnceLock<u32>,
     pub(crate) used_junctions: UsedJunctions,
     /// How many times changes acknowledged under a write lease were lost.
     pub(crate) losses: AtomicU64,
@@ -135,6 +137,7 @@ impl Client {
                 read_reports: ReadReports::default(),
                 atimes: Atimes::default(),
                 cluster_clock: ClusterClock::default(),
+                process_uid: std::sync::OnceLock::new(),
                 used_junctions: UsedJunctions::default(),
                 losses: AtomicU64::new(0),
                 cache: ReadCache::new(options.read_cache_bytes, pool.clone()),

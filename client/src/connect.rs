@@ -9,12 +9,13 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
 use weft_core::entry::Cred;
+use weft_core::ids::SiteId;
 use weft_proto::trust::{Credential, CredentialError};
 
 use crate::address::{AddressError, parse_list};
 use crate::client::Client;
 use crate::context::{ContextError, Selection};
-use crate::credential::{LoadCredential, is_from_sign_in};
+use crate::credential::{LoadCredential, holder, is_from_sign_in, needs_renewal};
 use crate::env::{ClientEnv, Dial};
 use crate::options::ConnectOptions;
 use crate::pool::Pool;
@@ -115,6 +116,29 @@ impl CredentialFile {
     /// Whether it comes from `weft login`, which is then also the way to renew it.
     pub fn is_from_sign_in(&self) -> bool {
         is_from_sign_in(&self.credential)
+    }
+
+    /// The cluster and the user of a credential, even if it has expired.
+    pub fn holder_of(credential: &Credential) -> Option<(SiteId, String)> {
+        holder(credential).map(|user| (user.site, user.principal.name))
+    }
+
+    /// The file's present contents.
+    pub fn read_again(&self) -> Result<Credential, CredentialError> {
+        (self.load)(&self.path)
+    }
+
+    /// Whether the file is now of a new user with the same name, as after that was revoked and added again.
+    pub fn has_successor(&self) -> bool {
+        let later = self.read_again().ok().and_then(|later| holder(&later));
+        holder(&self.credential).zip(later).is_some_and(|(first, later)| {
+            first.principal.name == later.principal.name && first.principal.id != later.principal.id
+        })
+    }
+
+    /// Whether its holder should be told to renew it, at `now` in Unix seconds.
+    pub fn needs_renewal(&self, now: i64) -> bool {
+        needs_renewal(&self.credential, now)
     }
 
     fn parts(&self) -> Result<ClientEnv, ConnectError> {
@@ -244,6 +268,7 @@ pub(crate) async fn connect_as_process(
     env: ClientEnv,
 ) -> crate::Result<Client> {
     let client = Client::connect_in(pool, options, env).await?;
+    client.shared.process_uid.get_or_init(|| rustix::process::geteuid().as_raw());
 
     // They only label the sessions, so either may be missing.
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default().trim().to_string();

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
+use weft_core::site::job_bindings;
 use weft_core::site::trust::expires_soon;
 use weft_proto::trust::{Credential, CredentialError, ExpectedPeer, Name, SecureDial, Trust, UserName};
 
@@ -116,8 +117,8 @@ async fn watch_file(
                 tracing::warn!("{warning}: run `weft login`");
             }
             sign_in_warned = due;
-        } else if expires_soon(held.until, now)
-            && last_warning.is_none_or(|last_warning| last_warning.elapsed() >= WARN_INTERVAL)
+        } else if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= WARN_INTERVAL)
+            && needs_renewal(&held, now)
         {
             last_warning = Some(Instant::now());
             let file = file.display();
@@ -165,9 +166,22 @@ fn sign_in_warning(left_s: i64) -> Option<&'static str> {
 
 /// Whether a credential, which may have expired, is that of a user of an identity provider.
 pub(crate) fn is_from_sign_in(credential: &Credential) -> bool {
+    holder(credential).is_some_and(|user| user.principal.is_federated())
+}
+
+/// A sign-in ends by design, and the credential of a job renews itself.
+pub(crate) fn needs_renewal(credential: &Credential, now: i64) -> bool {
+    let is_short = credential.until - now <= i64::from(job_bindings::MAX_LIFETIME_S) + MARGIN_S;
+    let is_exempt = |user: UserName| user.principal.is_federated() || user.principal.is_service() && is_short;
+    expires_soon(credential.until, now) && !holder(credential).is_some_and(is_exempt)
+}
+
+pub(crate) fn holder(credential: &Credential) -> Option<UserName> {
     let while_valid = (credential.until - 1).max(0).unsigned_abs();
-    let name = Trust::new(&credential.held, Arc::new(move || while_valid)).ok().and_then(|trust| trust.own());
-    matches!(name.as_deref(), Some(Name::User(user)) if user.principal.is_federated())
+    match &*Trust::new(&credential.held, Arc::new(move || while_valid)).ok()?.own()? {
+        Name::User(user) => Some(user.clone()),
+        Name::Node(_) => None,
+    }
 }
 
 /// Inode number, mtime (seconds, nanoseconds) and size, used to detect a change of the file.

@@ -303,7 +303,7 @@ impl Volume {
         let mut retry = Retry::new(&shared.options);
         let answer = shared.at_leader(at.0, &mut retry, |addr, wait| {
             let servers = shared.servers.clone();
-            let call = Call { cred: cred.clone(), ..shared.plain_call(wait) };
+            let call = Call { cred: shared.adopt(cred).into_owned(), ..shared.plain_call(wait) };
             let ask = ask.clone();
             async move { servers.govern(&addr, call, Some(at), ask).await }
         });

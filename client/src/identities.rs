@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use weft_core::governance::audit::Origin;
 use weft_core::time::Timestamp;
 
 use crate::env::{Clock, Credential, VerifyError};
@@ -98,15 +97,15 @@ struct KeyInUse {
 
 impl Caller {
     /// Fails with [`Refusal::Denied`] if the key has been revoked or has expired. A long transfer calls it for each piece,
-    /// and it asks the cluster every few seconds.
+    /// and it asks the cluster every few seconds. It may outlast the key of a job by half an hour.
     pub async fn confirm_key(&self) -> Result<()> {
         let now = Instant::now();
         if now < *self.key.asked.lock() + KEY_TTL {
             return Ok(());
         }
 
-        match Box::pin(self.key.gateway.look_up_key(&self.key.id)).await {
-            Ok(_) => *self.key.asked.lock() = now,
+        match Box::pin(self.key.gateway.confirm_key(&self.key.id)).await {
+            Ok(()) => *self.key.asked.lock() = now,
             Err(Error::Refused(Refusal::NoEntry)) => return Err(Refusal::Denied.into()),
             Err(error) => return Err(error),
         }
@@ -210,16 +209,11 @@ impl Identities {
         let key = &known.details.key;
         // A plaintext cluster has no users, only uids.
         let session = if key.cred.principal.0 == 0 { None } else { Some(self.session(&known.details).await?) };
-        let mut client = session.as_ref().map_or(self.own.client(), |session| &session.client).clone();
+        let client = session.as_ref().map_or(self.own.client(), |session| &session.client);
+        let client = client.on_behalf_of(protocol, id, address);
         let name = if key.user.is_empty() { key.cred.uid.to_string() } else { key.user.clone() };
 
-        let mut origin = Origin::default();
-        origin.protocol = protocol.into();
-        origin.access_key = id.into();
-        origin.address = address.map(|address| address.to_canonical().to_string()).unwrap_or_default();
-        let pid = client.shared.servers.origins().map_or(0, |origins| origins.tag(origin.to_string()));
-        client.origin_tag = pid;
-
+        let pid = client.origin_tag;
         let fs = Fs::new(client, Cred { umask: UMASK, pid, ..key.cred.clone() });
         let key = KeyInUse { gateway: self.own.client().clone(), id: id.into(), asked: Mutex::new(known.asked) };
         Ok(Caller { fs, name, _session: session, key: Arc::new(key) })

@@ -4,8 +4,10 @@
 //! open files and write-back queues, and has no process. So its `pid` holds a tag, which stands for the origin.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use parking_lot::Mutex;
+use weft_core::governance::audit::Origin;
 use weft_core::namespace::op::Op;
 use weft_proto::pb;
 
@@ -65,6 +67,18 @@ pub(crate) fn tag_of_batch(op: &Op) -> Option<u32> {
 }
 
 impl Client {
+    /// For a gateway: this client, with requests that the audit trail attributes to the gateway's caller.
+    #[must_use]
+    pub fn on_behalf_of(&self, protocol: &str, access_key: &str, address: Option<IpAddr>) -> Client {
+        let mut origin = Origin::default();
+        origin.protocol = protocol.into();
+        origin.access_key = access_key.into();
+        origin.address = address.map(|address| address.to_canonical().to_string()).unwrap_or_default();
+
+        let origin_tag = self.shared.servers.origins().map_or(0, |origins| origins.tag(origin.to_string()));
+        Client { origin_tag, ..self.clone() }
+    }
+
     pub(crate) fn with_origin(&self, envelope: Option<pb::Envelope>) -> Option<pb::Envelope> {
         let origin = self.shared.servers.origins().map(|origins| origins.of(self.origin_tag)).unwrap_or_default();
         envelope.map(|envelope| pb::Envelope { origin, ..envelope })

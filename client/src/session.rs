@@ -434,7 +434,8 @@ impl Shared {
             loop {
                 let fence_version = self.topology.map().version;
                 let answer = self.in_session(session, &mut retry, |addr, wait| {
-                    let call = Call { cred: cred.clone(), fence_version, ..self.session_call(session, wait) };
+                    let call =
+                        Call { cred: self.adopt(cred).into_owned(), fence_version, ..self.session_call(session, wait) };
                     async move { self.servers.query(&addr, call, session.group, volume, query).await }
                 });
 

@@ -43,6 +43,13 @@ pub struct Certificate {
     pub until: i64,
 }
 
+impl Certificate {
+    pub(crate) fn from_wire(wire: pb::Certificate) -> Certificate {
+        let authorities = wire.authorities.iter().map(|der| der.to_vec()).collect();
+        Certificate { own: wire.own.to_vec(), authorities, until: wire.until }
+    }
+}
+
 /// A key pair that waits for its certificate. The private key stays in this process.
 pub struct CredentialRequest(NewKey);
 
@@ -82,9 +89,7 @@ impl Client {
     pub async fn sign_in_for_certificate(&self, person: SignIn, public_key: &[u8]) -> Result<(User, Certificate)> {
         let reply = self.call_sign_in(person, public_key).await?;
         let (user, certificate) = reply.user.zip(reply.certificate).ok_or_else(|| Error::unexpected("a sign-in"))?;
-
-        let authorities = certificate.authorities.iter().map(|der| der.to_vec()).collect();
-        Ok((parse_user(user)?, Certificate { own: certificate.own.to_vec(), authorities, until: certificate.until }))
+        Ok((parse_user(user)?, Certificate::from_wire(certificate)))
     }
 
     /// For a gateway that has refused a person: ends their credentials, sessions and keys. They may sign in again.
@@ -119,9 +124,10 @@ impl Client {
     }
 
     /// The uid and gid that this client acts as, if its credential comes from a sign-in or is a service user's.
+    /// In a process other than root's, also if the cluster chose the user's uid.
     pub fn federated_ids(&self) -> Option<(u32, u32)> {
         match self.shared.parts.dial.shown().as_deref() {
-            Some(Name::User(user)) => user.principal.federated_ids(),
+            Some(Name::User(user)) => user.principal.federated_ids().or_else(|| self.shared.adopted_ids()),
             Some(Name::Node(_)) | None => None,
         }
     }

@@ -6,9 +6,10 @@ use std::future::Future;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 use weft_core::access::group_gids;
-use weft_core::access::principal::{IdRanges, Principal};
+use weft_core::access::principal::{IdRanges, NOBODY, Principal};
 use weft_core::entry::Cred;
 use weft_core::ids::{PrincipalId, TenantId};
+use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
 use weft_proto::convert::Envelope;
 use weft_proto::link::{self, MESSAGE_LIMIT};
@@ -209,6 +210,19 @@ impl Client {
         self.call_trust(Ask::DropAuthorities(true)).await.map(drop)
     }
 
+    /// For the requests of a feature level, which an older node takes for empty ones.
+    pub(crate) async fn call_trust_of(&self, needed: FeatureLevel, ask: Ask) -> Result<pb::TrustReply> {
+        self.or_upgrade_required(needed, self.call_trust(ask).await).await
+    }
+
+    pub(crate) async fn or_upgrade_required<T>(&self, needed: FeatureLevel, reply: Result<T>) -> Result<T> {
+        if matches!(&reply, Err(Error::Refused(Refusal::Invalid { .. }))) {
+            let reports = self.node_reports(&self.cluster_map()).await;
+            crate::cluster_level(&reports).map_or(Ok(()), |level| level.require(needed))?;
+        }
+        reply
+    }
+
     pub(crate) async fn call_trust(&self, ask: Ask) -> Result<pb::TrustReply> {
         let ask = &ask;
         self.shared
@@ -221,6 +235,26 @@ impl Client {
 }
 
 impl Shared {
+    /// The ids that stand for this process's, if the cluster chose the user's uid. No machine has that one.
+    pub(crate) fn adopted_ids(&self) -> Option<(u32, u32)> {
+        let process_uid = *self.process_uid.get()?;
+        let name = self.parts.dial.shown()?;
+        let Name::User(user) = &*name else { return None };
+
+        // The cluster maps root itself.
+        let uid = user.principal.own_uid().filter(|uid| ![0, *uid].contains(&process_uid))?;
+        Some((uid, if user.principal.gids.contains(uid) { uid } else { NOBODY }))
+    }
+
+    /// `cred` with the [adopted ids](Shared::adopted_ids), if it is that of this process.
+    pub(crate) fn adopt<'a>(&self, cred: &'a Cred) -> Cow<'a, Cred> {
+        let is_own = self.process_uid.get() == Some(&cred.uid) && !cred.is_guest();
+        match is_own.then(|| self.adopted_ids()).flatten() {
+            Some((uid, gid)) => Cow::Owned(Cred { uid, gid, gids: Vec::new(), ..cred.clone() }),
+            None => Cow::Borrowed(cred),
+        }
+    }
+
     /// The effective credentials of a request: `cred` as mapped by this client's certificate, exactly as a node would
     /// map it. Call this before serving or buffering anything locally.
     ///
@@ -229,7 +263,7 @@ impl Shared {
     pub(crate) fn speak<'a>(&self, cred: &'a Cred) -> Result<Cow<'a, Cred>> {
         match self.parts.dial.shown().as_deref() {
             Some(Name::User(user)) => {
-                Ok(Cow::Owned(group_gids::assign(user.principal.speak(cred)?, &self.servers.group_gids())))
+                Ok(Cow::Owned(group_gids::assign(user.principal.speak(&self.adopt(cred))?, &self.servers.group_gids())))
             }
             Some(Name::Node(_)) | None => Ok(Cow::Borrowed(cred)),
         }

@@ -1,4 +1,4 @@
-//! The node's HTTP endpoint: `/metrics` for Prometheus and `/healthz` for a process supervisor.
+//! The node's HTTP endpoint: `/metrics` for Prometheus, and `/healthz`, `/livez` and `/readyz` for a process supervisor.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -27,6 +27,10 @@ pub trait Pages: Send + Sync + 'static {
     fn metrics(&self) -> BoxFuture<'_, String>;
     /// `Ok` if the node is serving, otherwise a description of the problem.
     fn health(&self) -> Result<String, String>;
+    /// `Ok` if another node may stop, otherwise the reason.
+    fn readiness(&self) -> BoxFuture<'_, Result<String, String>> {
+        Box::pin(async { self.health() })
+    }
 }
 
 /// Serves the endpoints until `stop` is true or its sender is dropped.
@@ -76,17 +80,22 @@ async fn connection(link: Link, pages: Arc<dyn Pages>) {
 
 async fn answer(method: &Method, path: &str, pages: &dyn Pages) -> Response<Full<Bytes>> {
     const TEXT: &str = "text/plain; charset=utf-8";
+    let verdict = |result: Result<String, String>| match result {
+        Ok(fine) => (StatusCode::OK, TEXT, fine + "\n"),
+        Err(wrong) => (StatusCode::SERVICE_UNAVAILABLE, TEXT, wrong + "\n"),
+    };
     let (status, kind, body) = match (method, path) {
         (&Method::GET | &Method::HEAD, "/metrics") => {
             (StatusCode::OK, "application/openmetrics-text; version=1.0.0; charset=utf-8", pages.metrics().await)
         }
-        (&Method::GET | &Method::HEAD, "/healthz") => match pages.health() {
-            Ok(fine) => (StatusCode::OK, TEXT, fine + "\n"),
-            Err(wrong) => (StatusCode::SERVICE_UNAVAILABLE, TEXT, wrong + "\n"),
-        },
-        (&Method::GET | &Method::HEAD, _) => {
-            (StatusCode::NOT_FOUND, TEXT, "not found: the endpoints are /metrics and /healthz\n".into())
-        }
+        (&Method::GET | &Method::HEAD, "/healthz") => verdict(pages.health()),
+        (&Method::GET | &Method::HEAD, "/livez") => verdict(Ok("ok".into())),
+        (&Method::GET | &Method::HEAD, "/readyz") => verdict(pages.readiness().await),
+        (&Method::GET | &Method::HEAD, _) => (
+            StatusCode::NOT_FOUND,
+            TEXT,
+            "not found: the endpoints are /metrics, /healthz, /livez and /readyz\n".into(),
+        ),
         _ => (StatusCode::METHOD_NOT_ALLOWED, TEXT, "method not allowed: use GET or HEAD\n".into()),
     };
     let mut response = Response::new(Full::new(Bytes::from(body)));

@@ -163,7 +163,13 @@ impl DataDirLock {
         let disk = |source| DataDirError::Disk { doing: format!("lock data directory {}", dir.display()), source };
         std::fs::create_dir_all(dir).map_err(disk)?;
         // The directory holds private keys and the data of all users.
-        std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)).map_err(disk)?;
+        std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)).map_err(|error| match error.kind() {
+            io::ErrorKind::PermissionDenied => disk(io::Error::new(
+                error.kind(),
+                "the node's user must own it: run chown, or use a subdirectory of it",
+            )),
+            _ => disk(error),
+        })?;
         let path = dir.join(LOCK_FILE);
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(path).map_err(disk)?;
         match file.try_lock() {

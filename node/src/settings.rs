@@ -3,6 +3,7 @@
 
 mod file;
 pub mod values;
+pub mod variables;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -101,7 +102,7 @@ settings! {
         /// Address that clients and other nodes use to reach this node, as `host:port`. Default: empty, which means
         /// `listen`. Set it if `listen` is 0.0.0.0 or the node is behind NAT or a port mapping.
         advertise: String = String::new(),
-        /// Address of the HTTP endpoint for /metrics and /healthz, as `host:port`. Default: "127.0.0.1:7401". Empty
+        /// Address of the HTTP endpoint for /metrics and the probes, as `host:port`. Default: "127.0.0.1:7401". Empty
         /// disables it.
         http: String = "127.0.0.1:7401".into(),
         /// Resource profile: "server" (default), or "edge" for a small or shared machine, such as one in a vehicle or
@@ -116,7 +117,7 @@ settings! {
         chunk: bool = true,
         /// Seed addresses of other nodes, as `host:port`, tried when no node in the saved cluster map responds.
         /// Default: empty. Set it if other nodes changed their addresses while this one was down, or if all addresses
-        /// changed at once.
+        /// changed at once. With `weft node --join-secret-file`, list all metadata nodes as they advertise themselves.
         peers: Vec<String> = Vec::new(),
         /// Storage engine for metadata: "fjall" (default), "sled", or "memory" (for tests only; rebuilt from the Raft
         /// log at each start). Change it only while the data directory is empty.
@@ -308,12 +309,21 @@ impl Settings {
     ///
     /// # Errors
     /// The file cannot be read, is not valid TOML, or has an unknown key or an invalid value.
-    #[allow(clippy::disallowed_methods, reason = "runs before the node's environment exists")]
     pub fn load(path: &Path) -> Result<Settings, SettingsError> {
-        let file = path.display().to_string();
-        let text = std::fs::read_to_string(path)
-            .map_err(|error| SettingsError::Read { file: file.clone(), why: error.to_string() })?;
-        Settings::parse(&text, &file)
+        Settings::load_with(Some(path), &[])
+    }
+
+    /// As [`Settings::load`], or the defaults without a file. Those of the environment's `variables` that begin with
+    /// [`variables::PREFIX`] take precedence.
+    ///
+    /// # Errors
+    /// As [`Settings::load`], or a variable's value is invalid.
+    #[allow(clippy::disallowed_methods, reason = "runs before the node's environment exists")]
+    pub fn load_with(path: Option<&Path>, variables: &[(String, String)]) -> Result<Settings, SettingsError> {
+        let file = path.map_or("the defaults".into(), |path| path.display().to_string());
+        let text = path.map_or(Ok(String::new()), std::fs::read_to_string);
+        let text = text.map_err(|error| SettingsError::Read { file: file.clone(), why: error.to_string() })?;
+        variables::parse(&text, &file, variables)
     }
 
     /// Parses settings from TOML text. `file` names the source in errors.

@@ -9,11 +9,11 @@ use weft_client::{
     Client, ConnectError, ConnectOptions, Connector, CredentialError, CredentialFile, Refusal, Selection,
     parse_addresses, process_cred,
 };
-use weft_core::site::trust::expires_soon;
 use weft_kafka::Feed;
 
 use crate::args::ConnectArgs;
 use crate::failure::{Doing, Failure};
+use crate::logins::Login;
 use crate::{human, output, system};
 
 /// How long a command waits for nodes before it says so.
@@ -58,7 +58,7 @@ fn credential_failure(error: CredentialError) -> Failure {
 fn warn_if_expiring(file: &CredentialFile) {
     let until = file.credential().until;
     let now = system::now_s();
-    if until > now && expires_soon(until, now) && !file.is_from_sign_in() {
+    if until > now && file.needs_renewal(now) {
         let path = file.path().display();
         let days = (until - now) / 86_400;
         output::note(format!("credential {path} expires in {days} days: request a new one (weft user renew)"));
@@ -68,7 +68,8 @@ fn warn_if_expiring(file: &CredentialFile) {
 /// Connects to the cluster that the command line or the environment names.
 pub(crate) async fn connect(args: &ConnectArgs) -> Result<Client, Failure> {
     // A sign-in is short enough for a command to outlast it.
-    let credential_file = credential(args)?.map(|file| if file.is_from_sign_in() { file.reloading() } else { file });
+    let is_login = |file: &CredentialFile| file.is_from_sign_in() || Login::of(file.path()).is_some();
+    let credential_file = credential(args)?.map(|file| if is_login(&file) { file.reloading() } else { file });
     credential_file.iter().for_each(warn_if_expiring);
     connect_by(connector(args, options(args), credential_file)).await
 }
@@ -142,8 +143,15 @@ pub(crate) async fn connect_by(connector: Connector) -> Result<Client, Failure> 
         client.set_audit_protocol("command");
     }
     connected.map_err(|error| {
-        if credential_file.is_some_and(|file| file.is_from_sign_in() && file.credential().until <= system::now_s()) {
-            return Failure::new("your sign-in has ended").hint("sign in again: weft login");
+        if let Some(file) = credential_file.filter(|file| file.credential().until <= system::now_s()) {
+            if file.is_from_sign_in() {
+                return Failure::new("your sign-in has ended").hint("sign in again: weft login");
+            }
+            if let Some(token) = Login::of(file.path()).and_then(|login| login.token_file) {
+                let why = format!("the job's credential has expired: it was not renewed from {}", token.display());
+                let log = file.path().with_extension("log");
+                return Failure::new(why).hint(format!("{} has the cause; `weft login` tries again", log.display()));
+            }
         }
 
         Failure::new(error.to_string()).hint(match error {

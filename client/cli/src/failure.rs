@@ -22,6 +22,8 @@ pub(crate) struct Failure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FailureKind {
     Failed,
+    /// The command has done a part of its work.
+    Partial,
     Usage,
     Interrupted,
     /// The errors have already been printed.
@@ -63,6 +65,16 @@ impl Failure {
         Failure { kind: FailureKind::Incomplete, ..Failure::new("") }
     }
 
+    /// Marks a failure that came after the command had created something.
+    pub(crate) fn partial(self) -> Failure {
+        Failure { kind: FailureKind::Partial, ..self }
+    }
+
+    /// Whether the cause may be that the command's result exists already.
+    pub(crate) fn may_be_conflict(&self) -> bool {
+        self.kind == FailureKind::Failed
+    }
+
     /// Sets the hint on what to do next.
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Failure {
         self.hint = Some(hint.into());
@@ -73,7 +85,9 @@ impl Failure {
     pub(crate) fn what(&self) -> Option<&str> {
         match self.kind {
             FailureKind::Silent | FailureKind::Damaged | FailureKind::Incomplete => None,
-            FailureKind::Failed | FailureKind::Usage | FailureKind::Interrupted => Some(&self.what),
+            FailureKind::Failed | FailureKind::Partial | FailureKind::Usage | FailureKind::Interrupted => {
+                Some(&self.what)
+            }
         }
     }
 
@@ -95,7 +109,7 @@ impl Failure {
     /// The process's exit code.
     pub(crate) fn code(&self) -> u8 {
         match self.kind {
-            FailureKind::Failed | FailureKind::Silent => 1,
+            FailureKind::Failed | FailureKind::Partial | FailureKind::Silent => 1,
             FailureKind::Usage => 2,
             FailureKind::Damaged => 3,
             FailureKind::Incomplete => 4,

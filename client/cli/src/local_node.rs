@@ -1,5 +1,6 @@
 //! Initialises, joins, starts and recovers a node on this machine, with the real disk, clock and network.
 
+use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,18 +10,19 @@ use tokio::task::JoinSet;
 use weft_client::{ConnectError, ConnectOptions, Connector, Resources};
 use weft_node::disk::RealDisk;
 use weft_node::env::NodeEnv;
-use weft_node::identity::{DataDirLock, Identity};
+use weft_node::identity::{DataDir, DataDirLock, Identity};
 use weft_node::node::Node;
 use weft_node::real;
-use weft_node::settings::Settings;
+use weft_node::settings::variables::PREFIX;
+use weft_node::settings::{Settings, SettingsError};
 use weft_node::site::setup;
 use weft_node::trust::key_store;
 use weft_node::trust::recover_admin::{self, RecoverAdminError};
 use weft_node::trust::token::JoinToken;
 use weft_proto::link::{Loopback, Tcp};
-use weft_proto::trust::Credential;
+use weft_proto::trust::{Credential, Fingerprint};
 
-use crate::failure::Failure;
+use crate::failure::{Doing, Failure};
 
 /// A running node and the lock on its data directory.
 pub(crate) struct Running {
@@ -31,6 +33,11 @@ pub(crate) struct Running {
 }
 
 impl Running {
+    /// The advertised address.
+    pub(crate) fn addr(&self) -> &str {
+        self.node.addr()
+    }
+
     /// Returns once the node stops serving.
     pub(crate) async fn ended(&self) {
         self.node.wait().await;
@@ -43,12 +50,56 @@ impl Running {
     }
 }
 
-/// Reads a settings file.
+/// Reads a settings file alone.
 pub(crate) fn load(config: &Path) -> Result<Settings, Failure> {
-    Settings::load(config).map_err(|error| {
-        Failure::new(error.to_string())
-            .hint("`weft node --print-config` shows every setting with its description and default")
-    })
+    Settings::load(config).map_err(settings_failure)
+}
+
+/// The settings of `--config`, and of the variables that take precedence.
+pub(crate) fn settings(config: Option<&Path>) -> Result<Settings, Failure> {
+    // The default is relative to the working directory, where a mistake would leave a node.
+    if config.is_none()
+        && std::env::var_os("WEFT_NODE_DATA").is_none_or(|data| data.to_string_lossy().trim().is_empty())
+    {
+        return Err(Failure::usage("the node has no settings").hint("give --config FILE, or set WEFT_NODE_DATA"));
+    }
+    settings_or_defaults(config)
+}
+
+/// As [`settings`], which need not name a data directory.
+pub(crate) fn settings_or_defaults(config: Option<&Path>) -> Result<Settings, Failure> {
+    Settings::load_with(config, &variables()).map_err(settings_failure)
+}
+
+/// The environment's variables that stand for settings.
+pub(crate) fn variables() -> Vec<(String, String)> {
+    let text = |text: OsString| text.to_string_lossy().into_owned();
+    let all = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
+    all.filter(|(name, _)| name.starts_with(PREFIX)).collect()
+}
+
+fn settings_failure(error: SettingsError) -> Failure {
+    Failure::new(error.to_string())
+        .hint("`weft node --print-config` shows every setting with its description and default")
+}
+
+/// The identity in a data directory, whose node may be running.
+pub(crate) async fn identity(settings: &Settings) -> Result<Option<Identity>, Failure> {
+    let failed = |error: &dyn std::fmt::Display| Failure::new(format!("inspect {}: {error}", settings.data.display()));
+    // Opening the directory would create it.
+    if !settings.data.try_exists().map_err(|error| failed(&error))? {
+        return Ok(None);
+    }
+    let disk = RealDisk::open(&settings.data).map_err(|error| failed(&error))?;
+    DataDir(&disk).identity().await.map_err(|error| failed(&error))
+}
+
+/// Whether the node in a data directory trusts the CA that issued a token.
+pub(crate) async fn trusts(settings: &Settings, token: &JoinToken) -> Result<bool, Failure> {
+    let doing = format!("inspect {}", settings.data.display());
+    let disk = RealDisk::open(&settings.data).doing(&doing)?;
+    let own = key_store::read(&disk).await.map_err(|error| Failure::new(format!("{doing}: {error}")))?;
+    Ok(own.is_some_and(|own| own.held.authorities.iter().any(|der| Fingerprint::of(der) == token.authority)))
 }
 
 /// Starts a node.
@@ -125,6 +176,7 @@ pub(crate) async fn init_tls(
     admin.store(credential).map_err(|error| {
         Failure::new(format!("the cluster was created, but the administrator's credential could not be saved: {error}"))
             .hint(format!("remove {} and create the cluster again", settings.data.display()))
+            .partial()
     })?;
     Ok(identity)
 }

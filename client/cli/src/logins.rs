@@ -16,6 +16,14 @@ pub(crate) struct Login {
     pub(crate) url: String,
     pub(crate) ca_cert: Option<PathBuf>,
     pub(crate) endpoints: Endpoints,
+    #[serde(default)]
+    pub(crate) user: String,
+    /// The token of a job, with which the credential is renewed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) token_file: Option<PathBuf>,
+    /// Whether a renewal makes a P-256 key.
+    #[serde(default)]
+    pub(crate) is_p256: bool,
 }
 
 impl Login {

@@ -11,6 +11,7 @@ mod covering;
 mod dev;
 mod failure;
 mod human;
+mod init;
 mod interrupt;
 mod json_keys;
 mod local_node;
@@ -26,7 +27,7 @@ mod transfer;
 use std::ops::ControlFlow;
 use std::process::ExitCode;
 
-use args::{Cli, Command};
+use args::{Cli, Command, ModelCommand, WithJson};
 use failure::Failure;
 
 fn main() -> ExitCode {
@@ -42,8 +43,11 @@ fn main() -> ExitCode {
 
     system::raise_open_files();
     output::log_to_stderr(cli.command.default_log());
-    match run(cli) {
-        Ok(()) => ExitCode::SUCCESS,
+    let starts_servers = matches!(cli.command, Command::Model(WithJson { command: ModelCommand::Serve(_), .. }));
+    let ended =
+        if starts_servers && std::process::id() == 1 { init::run() } else { run(cli).map(|()| ExitCode::SUCCESS) };
+    match ended {
+        Ok(code) => code,
         Err(failure) => {
             output::failure(&failure);
             ExitCode::from(failure.code())

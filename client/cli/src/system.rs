@@ -91,6 +91,15 @@ pub(crate) fn leave_session() {
     let _ = setsid();
 }
 
+/// Sets close-on-exec for all descriptors but the standard ones, including those that this process has inherited.
+pub(crate) fn keep_descriptors_from_children() {
+    let names = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten().map(|entry| entry.file_name());
+    for descriptor in names.filter_map(|name| name.to_str()?.parse::<i32>().ok()).filter(|number| *number > 2) {
+        // SAFETY: it takes no pointer, and fails for a descriptor that has been closed since.
+        unsafe { libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC) };
+    }
+}
+
 /// Whether SIGHUP is ignored, as `nohup` arranges.
 pub(crate) fn ignores_hangup() -> bool {
     // SAFETY: all zeroes are a valid `sigaction`, and without a new action the call only fills it.

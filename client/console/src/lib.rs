@@ -94,6 +94,8 @@ pub struct Platform {
     pub trusted_proxies: &'static [Network],
     /// The users for whom it stays connected to the cluster. `None` is [`Identities::DEFAULT_CAPACITY`].
     pub users: Option<usize>,
+    /// For `weft login --token-file`.
+    pub jobs: Option<Arc<weft_oidc::jobs::JobVerifier>>,
 }
 
 /// What all requests share.
@@ -243,6 +245,7 @@ fn router(app: App) -> Router {
         .route(login::BEGIN, post(sso::begin_login))
         .route(login::CONSOLE, post(sso::console_link))
         .route(login::POLL, post(sso::poll_login))
+        .route(login::JOB, post(sso::admit_job))
         .route("/static/console.css", asset("text/css", include_str!("../assets/console.css")))
         .route("/static/console.js", asset("text/javascript", include_str!("../assets/console.js")))
         .route("/favicon.ico", asset("image/svg+xml", include_str!("../assets/icon.svg")))

@@ -11,7 +11,7 @@ use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use weft_oidc::login::{Admission, Failure, Poll, Progress};
+use weft_oidc::login::{Admission, Failure, JobLogin, Poll, Progress};
 use weft_oidc::{Attempt, Callback, DevicePoll, Provider, Url};
 
 use crate::auth::{PAGE_TIMEOUT, local};
@@ -154,6 +154,37 @@ pub(crate) async fn poll_login(
         Ok(Progress::Done(Box::new(admission)))
     };
     json(poll.await)
+}
+
+pub(crate) async fn admit_job(
+    State(app): State<App>,
+    Extension(Peer(from)): Extension<Peer>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response {
+    let admit = async {
+        let login = serde_json::from_slice(&body).ok().filter(|login: &JobLogin| !login.public_key.is_empty());
+        let login = login.ok_or_else(|| Error::new(StatusCode::BAD_REQUEST, "the request is malformed"))?;
+        let jobs = app.platform.jobs.as_deref().ok_or_else(|| Error::not_found("only a gateway takes jobs' tokens"))?;
+
+        let client = &app.own.client().on_behalf_of("command", "", Some(from));
+        let exchange = async {
+            let job = jobs.verify(client, &login.token).await?;
+            let certified = client.job_certificate(&job.claims, jobs.lifetime(), &login.public_key).await;
+            certified.map_err(weft_oidc::jobs::from_cluster)
+        };
+        let (user, certificate) = match timeout(PAGE_TIMEOUT, exchange).await.map_err(|_| Error::unavailable())? {
+            Err(error @ weft_oidc::Error::Unavailable { .. }) => {
+                return Err(Error::new(StatusCode::BAD_GATEWAY, error));
+            }
+            certified => certified.map_err(|error| Error::new(StatusCode::FORBIDDEN, error))?,
+        };
+
+        let mut admission = Admission::new(user, certificate, &*in_time(client.refresh_map()).await?);
+        admission.endpoints = app.endpoints(&headers);
+        Ok(admission)
+    };
+    json(admit.await)
 }
 
 /// It runs in a task, so that the person cannot keep their access by hanging up.

@@ -86,7 +86,7 @@ impl Status for OnlyStatus {
 #[async_trait]
 impl Service for OnlyStatus {
     async fn answer(&self, _: Request<Incoming>, _: SocketAddr) -> Response<Body> {
-        text(StatusCode::NOT_FOUND, "over HTTP, this port has only /.weft/health and /.weft/metrics")
+        text(StatusCode::NOT_FOUND, "over HTTP, this port has only /.weft/health, /.weft/live and /.weft/metrics")
     }
 }
 
@@ -145,6 +145,7 @@ async fn route(service: &dyn Service, request: Request<Incoming>, peer: SocketAd
             let _ = timeout(HEALTH_TIMEOUT, service.measure()).await;
             metrics_page(service.registry())
         }
+        "/.weft/live" if is_plain => text(StatusCode::OK, "ok"),
         "/.weft/health" if is_plain => match service.health().await {
             Ok(()) => text(StatusCode::OK, "ok"),
             Err(why) => text(StatusCode::SERVICE_UNAVAILABLE, why),

@@ -79,7 +79,7 @@ impl Http {
     }
 
     pub(crate) async fn send(&self, request: RequestBuilder) -> Result<Reply> {
-        let request = request.header(ACCEPT, "application/json").build();
+        let request = request.header(ACCEPT, "application/json, application/jwk-set+json").build();
         let request = request.map_err(|error| Error::Config(format!("prepare a request: {}", causes(&error))))?;
 
         let url = request.url().clone();
@@ -106,7 +106,8 @@ impl Http {
         let root = chain.last().map(causes).unwrap_or_default();
         if is_untrusted(error) {
             format!(
-                "{root}; if a private CA signed it, give its certificate with --ca-cert, or --oidc-ca-cert on a gateway"
+                "{root}; if a private CA signed it, give its certificate with --ca-cert, or --oidc-ca-cert on a gateway \
+                 (--job-ca-cert for a job's issuer)"
             )
         } else {
             root

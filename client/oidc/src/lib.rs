@@ -1,11 +1,14 @@
 //! Signing in with an OpenID Connect provider. See `docs/operating/sso.md`.
 //!
-//! Only the gateway talks to the provider. It takes tokens from the provider's token endpoint and from nowhere else,
-//! verifies them, and maps their claims to a [`weft_client::sign_in::SignIn`] for the cluster. It stores no token.
+//! Only the gateway talks to the provider. It takes people's tokens from the provider's token endpoint and from nowhere
+//! else, verifies them, and maps their claims to a [`weft_client::sign_in::SignIn`] for the cluster. It stores no token.
+//! [`jobs`] bring their own tokens.
 
+mod cached;
 mod endpoints;
 mod error;
 mod http;
+pub mod jobs;
 pub mod login;
 mod mapping;
 mod provider;

@@ -25,6 +25,8 @@ pub const BEGIN: &str = "/login/begin";
 pub const POLL: &str = "/login/poll";
 /// The route that answers with the URL of the console's sign-in, as a JSON string.
 pub const CONSOLE: &str = "/login/console";
+/// The route that takes a [`JobLogin`], and answers with an [`Admission`].
+pub const JOB: &str = "/login/job";
 
 /// Longer than the gateway waits for the provider and the cluster.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -90,6 +92,16 @@ pub struct Poll {
     /// The PKCE verifier of a [`ConsoleLogin`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verifier: Option<String>,
+}
+
+/// Asks for the certificate of a job's service user.
+#[derive(Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct JobLogin {
+    /// The job's token.
+    pub token: String,
+    /// The key to certify.
+    pub public_key: Vec<u8>,
 }
 
 /// The answer to a [`Poll`].
@@ -235,6 +247,15 @@ impl Gateway {
         }
     }
 
+    /// Trades a job's token for the certificate of `public_key`.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if another attempt may succeed; otherwise the token is refused.
+    pub async fn exchange(&self, token: &str, public_key: &[u8]) -> Result<Admission> {
+        let login = JobLogin { token: token.into(), public_key: public_key.into() };
+        self.post(JOB, serde_json::to_string(&login).expect("it has only text and numbers")).await
+    }
+
     async fn post<T: DeserializeOwned>(&self, route: &str, body: String) -> Result<T> {
         let url = self.url.join(route).map_err(|error| Error::Config(format!("{}: {error}", self.url)))?;
         let reply = self.http.send(self.http.post(&url, "application/json", body)).await?;
@@ -243,6 +264,7 @@ impl Gateway {
             let why = error.replace(char::is_control, " ");
             return Err(match reply.status {
                 StatusCode::NOT_IMPLEMENTED => Error::NoDeviceFlow(why),
+                _ if route == JOB && reply.is_transient() => Error::Unavailable { url: url.into(), why },
                 _ => Error::Denied(why),
             });
         }
@@ -251,6 +273,7 @@ impl Gateway {
             StatusCode::MISDIRECTED_REQUEST => "does not know that host name: start its gateway with --ui-host NAME",
             StatusCode::TOO_MANY_REQUESTS => return reply.json(),
             StatusCode::SEE_OTHER if route == CONSOLE => "is too old for `weft login --console`: upgrade its gateway",
+            StatusCode::SEE_OTHER if route == JOB => "is too old for `weft login --token-file`: upgrade its gateway",
             status if status.is_redirection() || status.is_client_error() => {
                 "is not a console that offers `weft login`: give the address of `weft gateway --ui`"
             }

@@ -4,7 +4,7 @@
 
 mod client_auth;
 mod console_login;
-mod discovery;
+pub(crate) mod discovery;
 #[cfg(test)]
 mod tests;
 
@@ -284,7 +284,7 @@ impl Provider {
             Error::Config("the identity provider sent no ID token: allow the scope `openid` for this client".into())
         })?;
 
-        let expected = Expected { issuer: &known.issuer, client_id: &self.config.client_id, nonce };
+        let expected = Expected { issuer: &known.issuer, client_id: &self.config.client_id, nonce, is_of_job: false };
         let mut claims = match token::verify(&id_token, &known.keys, &expected) {
             // The provider may have rotated its keys.
             Err(rejection) if rejection.is_signature => {

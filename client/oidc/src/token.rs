@@ -35,6 +35,8 @@ pub(crate) struct Expected<'a> {
     pub(crate) client_id: &'a str,
     /// The device flow has none.
     pub(crate) nonce: Option<&'a str>,
+    /// A job's token is issued to the job, so any of its audiences may take it.
+    pub(crate) is_of_job: bool,
 }
 
 /// Why a token was refused.
@@ -56,13 +58,23 @@ pub(crate) fn verify(text: &str, keys: &CoreJsonWebKeySet, expected: &Expected<'
     let refuse = |why| Rejection { is_signature: false, why };
     let malformed = || refuse("it is malformed".to_string());
     let (signed, signature) = text.rsplit_once('.').ok_or_else(malformed)?;
-    let (header, payload) = signed.split_once('.').ok_or_else(malformed)?;
-    let decode = |part: &str| URL_SAFE_NO_PAD.decode(part.trim_end_matches('=')).map_err(|_| malformed());
-    let claims: Claims = serde_json::from_slice(&decode(payload)?).map_err(|_| malformed())?;
+    let (header, _) = signed.split_once('.').ok_or_else(malformed)?;
+    let signature = decode(signature).ok_or_else(malformed)?;
+    let claims = unverified_claims(text).ok_or_else(malformed)?;
 
     let mut checked = claims.clone();
     checked.retain(|name, _| CHECKED_CLAIMS.contains(&name.as_str()));
-    let reduced = format!("{header}.{}.", URL_SAFE_NO_PAD.encode(Value::Object(checked).to_string()));
+    let mut header = header.to_string();
+    if expected.is_of_job {
+        // It may be an access token, which has another type and needs no `iat`.
+        let mut fields: Claims =
+            decode(&header).and_then(|json| serde_json::from_slice(&json).ok()).ok_or_else(malformed)?;
+        fields.retain(|name, _| name != "typ");
+        header = encode(fields);
+        checked.entry("iat").or_insert(0.into());
+    }
+
+    let reduced = format!("{header}.{}.", encode(checked));
     let token: CoreIdToken = reduced.parse().map_err(|error| refuse(format!("it is malformed: {}", causes(&error))))?;
 
     let client = ClientId::new(expected.client_id.into());
@@ -70,7 +82,7 @@ pub(crate) fn verify(text: &str, keys: &CoreJsonWebKeySet, expected: &Expected<'
         .set_other_audience_verifier_fn(|_| true);
 
     // The signature covers the original text, and not the reduced token.
-    check_signature(&token, &verifier, signed, &decode(signature)?).map_err(|error| Rejection {
+    check_signature(&token, &verifier, signed, &signature).map_err(|error| Rejection {
         is_signature: true,
         why: format!("Signature verification failed: {}", causes(&error)),
     })?;
@@ -83,7 +95,8 @@ pub(crate) fn verify(text: &str, keys: &CoreJsonWebKeySet, expected: &Expected<'
     let verified = verified.map_err(|error| refuse(causes(&error)))?;
 
     // A token for several audiences must have been issued to this one.
-    if verified.authorized_party().map_or(verified.audiences().len() > 1, |party| *party != client) {
+    let is_for_another = verified.authorized_party().map_or(verified.audiences().len() > 1, |party| *party != client);
+    if is_for_another && !expected.is_of_job {
         return Err(refuse("it names this client as an audience, but was issued to another".into()));
     }
 
@@ -91,6 +104,20 @@ pub(crate) fn verify(text: &str, keys: &CoreJsonWebKeySet, expected: &Expected<'
         return Err(refuse("it is not valid yet: compare the clocks of the gateway and the provider".into()));
     }
     Ok(claims)
+}
+
+/// What a token claims, before anything is known about it.
+pub(crate) fn unverified_claims(text: &str) -> Option<Claims> {
+    let (_, payload) = text.rsplit_once('.')?.0.split_once('.')?;
+    serde_json::from_slice(&decode(payload)?).ok()
+}
+
+fn encode(part: Claims) -> String {
+    URL_SAFE_NO_PAD.encode(Value::Object(part).to_string())
+}
+
+fn decode(part: &str) -> Option<Vec<u8>> {
+    URL_SAFE_NO_PAD.decode(part.trim_end_matches('=')).ok()
 }
 
 fn check_signature(
@@ -147,7 +174,7 @@ mod tests {
         let keys =
             serde_json::from_value(json!({ "keys": [{ "kty": "OKP", "crv": "Ed25519", "x": public }] })).unwrap();
         let issuer = IssuerUrl::new("https://id.example".into()).unwrap();
-        verify(token, &keys, &Expected { issuer: &issuer, client_id: "weft", nonce: Some("n") })
+        verify(token, &keys, &Expected { issuer: &issuer, client_id: "weft", nonce: Some("n"), is_of_job: false })
     }
 
     #[test]

@@ -23,6 +23,7 @@ mod prefix;
 mod read;
 mod repair;
 mod server;
+mod sts;
 mod tables;
 mod tags;
 mod write;
@@ -35,6 +36,7 @@ use tokio::net::TcpListener;
 use weft_client::fs::Fs;
 use weft_client::{ConnectOptions, Identities};
 use weft_listener::Limits;
+use weft_oidc::jobs::JobVerifier;
 
 /// How to run a gateway.
 #[derive(Clone)]
@@ -79,10 +81,23 @@ pub async fn serve_with_limits(
     limits: Limits,
     stop: impl Future<Output = ()>,
 ) {
+    serve_with_jobs(fs, own, listener, options, limits, None, stop).await;
+}
+
+/// [`serve_with_limits`], which with a verifier also answers `AssumeRoleWithWebIdentity`.
+pub async fn serve_with_jobs(
+    fs: Fs,
+    own: Fs,
+    listener: TcpListener,
+    options: Options,
+    limits: Limits,
+    jobs: Option<Arc<JobVerifier>>,
+    stop: impl Future<Output = ()>,
+) {
     let identities = Arc::new(Identities::new(fs, options.connect.clone()).with_capacity(limits.users));
     let api = api::Api { buckets: options.buckets.clone(), own: own.clone(), views: tables::cache() };
     tokio::select! {
-        () = server::run(listener, api, identities.clone(), &options, limits, stop) => {}
+        () = server::run(listener, api, identities.clone(), &options, limits, jobs, stop) => {}
         () = multipart::expire_forever(&own, &options.buckets, options.upload_expiry) => {}
     }
     identities.close().await;

@@ -24,12 +24,13 @@ use tokio::net::TcpListener;
 use weft_client::Identities;
 use weft_client::fs::Fs;
 use weft_listener::{Limits, Listener, Service, Status};
+use weft_oidc::jobs::JobVerifier;
 
 use crate::api::Api;
 use crate::body::Progress;
 use crate::error::{custom, of_valid_key};
 use crate::repair::{self, Again, Repair, Verified};
-use crate::{Options, body, bucket, checks, cors, form, patience};
+use crate::{Options, body, bucket, checks, cors, form, patience, sts};
 
 /// For each piece of a request's body.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,6 +39,7 @@ struct Server {
     service: S3Service,
     own: Fs,
     identities: Arc<Identities>,
+    jobs: Option<Arc<JobVerifier>>,
     buckets: String,
     domain: Option<String>,
     requests: Family<[(&'static str, String); 2], Counter>,
@@ -65,14 +67,15 @@ pub(crate) async fn run(
     identities: Arc<Identities>,
     options: &Options,
     limits: Limits,
+    jobs: Option<Arc<JobVerifier>>,
     stop: impl Future<Output = ()>,
 ) {
     let listener = Listener::new("s3", listener, options.tls.clone(), limits);
-    listener.serve_http(Arc::new(Server::new(api, identities, options)), stop).await;
+    listener.serve_http(Arc::new(Server::new(api, identities, jobs, options)), stop).await;
 }
 
 impl Server {
-    fn new(api: Api, identities: Arc<Identities>, options: &Options) -> Server {
+    fn new(api: Api, identities: Arc<Identities>, jobs: Option<Arc<JobVerifier>>, options: &Options) -> Server {
         let own = api.own.clone();
         let mut config = S3Config::default();
         config.xml_max_body_size = checks::MAX_XML_BYTES;
@@ -94,7 +97,7 @@ impl Server {
         registry.register("request_duration_seconds", "Time until the response's headers", latency.clone());
 
         let Options { buckets, domain, .. } = options.clone();
-        Server { service: builder.build(), own, identities, buckets, domain, requests, latency, registry }
+        Server { service: builder.build(), own, identities, jobs, buckets, domain, requests, latency, registry }
     }
 }
 
@@ -145,6 +148,13 @@ impl Service for Server {
 
 impl Server {
     async fn route(&self, mut parts: Parts, body: Body, operation: &Operation) -> S3Result<HttpResponse> {
+        if let Some(jobs) = &self.jobs
+            && sts::is_request(&parts)
+        {
+            operation.set(sts::ACTION);
+            let gateway = self.own.client().on_behalf_of("s3", "", parts.extensions.get().copied());
+            return Ok(Box::pin(sts::answer(jobs, &gateway, &parts, body)).await);
+        }
         if form::is_form(&parts)
             && let Some((bucket, false)) = checks::bucket_of(&parts.uri, &parts.headers, self.domain.as_deref())
         {

@@ -42,6 +42,7 @@ use crate::shutdown::{stopped, until_stopped};
 use crate::site::control;
 use crate::site::heartbeat::{self, NodeState};
 use crate::site::lead::ClusterLeader;
+use crate::site::readiness::Probes;
 use crate::site::route::Route;
 use crate::site::service::SiteService;
 use crate::storage::keeper::Keepers;
@@ -448,7 +449,8 @@ impl Components {
 
     /// Starts the metrics endpoint, and returns its address.
     fn serve_http(&self, port: Port, tasks: &mut Tasks) -> String {
-        tasks.spawn(http::serve(port.accept, self.node_state.clone(), tasks.stop_signal()));
+        let pages = Arc::new(Probes::new(self.node_state.clone(), self.peers.clone()));
+        tasks.spawn(http::serve(port.accept, pages, tasks.stop_signal()));
         port.addr
     }
 

@@ -11,7 +11,7 @@ use super::{ChunkSettings, LabelSettings, RaftSettings, RecordSettings, Role, Se
 
 /// A key and its documentation.
 pub(super) struct Key {
-    name: &'static str,
+    pub(super) name: &'static str,
     /// A released name that is still accepted.
     former: Option<&'static str>,
     about: &'static [&'static str],
@@ -26,7 +26,7 @@ impl Key {
         Key { name, former: Some(former), about: self.about }
     }
 
-    fn accepts(&self, name: &str) -> bool {
+    pub(super) fn accepts(&self, name: &str) -> bool {
         self.name == name || self.former == Some(name)
     }
 }
@@ -38,6 +38,13 @@ const TABLES: &[(&str, &[Key])] = &[
     ("records", RecordSettings::KEYS),
     ("chunks", ChunkSettings::KEYS),
 ];
+
+/// Every key that has a value, with its table.
+pub(super) fn all_keys() -> impl Iterator<Item = (Option<&'static str>, &'static Key)> {
+    let outer = Settings::KEYS.iter().filter(|key| TABLES.iter().all(|(table, _)| *table != key.name));
+    let inner = TABLES.iter().flat_map(|(table, keys)| keys.iter().map(|key| (Some(*table), key)));
+    outer.map(|key| (None, key)).chain(inner)
+}
 
 pub(super) fn parse(text: &str, file: &str) -> Result<Settings, SettingsError> {
     let syntax = |text: &str, error: toml::de::Error| SettingsError::Syntax {
@@ -147,7 +154,7 @@ fn line_of(text: &str, at: usize) -> usize {
 
 /// Suggests a known key: one with the same name in another table, or else the closest by edit distance, if that is at
 /// most a third of the key's length.
-fn nearest(key: &str) -> Option<String> {
+pub(super) fn nearest(key: &str) -> Option<String> {
     let inner = TABLES.iter().flat_map(|(table, keys)| keys.iter().map(move |key| format!("{table}.{}", key.name)));
     let all: Vec<String> = Settings::KEYS.iter().map(|key| key.name.to_string()).chain(inner).collect();
     let last = |key: &str| key.rsplit('.').next().unwrap_or_default().to_string();

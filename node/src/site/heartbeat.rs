@@ -66,6 +66,8 @@ pub struct NodeState {
     attached: Mutex<Vec<VolumeId>>,
     dropped: Mutex<Vec<VolumeId>>,
     send_now: Notify,
+    /// Why the cluster rejects its heartbeats.
+    unwelcome: Mutex<Option<Refusal>>,
     trust: OnceLock<TrustAdmin>,
     generations: OnceLock<Arc<Generations>>,
     pub(crate) storage: OnceLock<Arc<Storage>>,
@@ -98,6 +100,7 @@ impl NodeState {
             attached: Mutex::default(),
             dropped: Mutex::default(),
             send_now: Notify::new(),
+            unwelcome: Mutex::new(None),
             trust: OnceLock::new(),
             generations: OnceLock::new(),
             storage: OnceLock::new(),
@@ -375,7 +378,10 @@ impl crate::http::Pages for NodeState {
             return Err("no cluster map yet: no other node has responded".into());
         }
         if self.chunk.is_some() && self.lease_left().is_zero() {
-            return Err("no lease: the leader of the system group is not responding".into());
+            return Err(match &*self.unwelcome.lock() {
+                Some(refusal) => format!("no lease: the cluster rejects this node: {refusal}"),
+                None => "no lease: the leader of the system group is not responding".into(),
+            });
         }
         Ok("ok".into())
     }
@@ -406,7 +412,7 @@ async fn after_heartbeats(service: &SiteService, sent: &Notify, mut stop: watch:
 }
 
 async fn send_heartbeats(service: &SiteService, every: Duration, on_sent: &Notify, mut stop: watch::Receiver<bool>) {
-    let mut unwelcome = None;
+    let unwelcome = &service.node_state.unwelcome;
     let mut have_generations = 0;
     loop {
         let sent = Instant::now();
@@ -416,13 +422,12 @@ async fn send_heartbeats(service: &SiteService, every: Duration, on_sent: &Notif
                 () = crate::shutdown::stopped(&mut stop) => {}
                 () = provoke_backfill(service) => {}
             },
-            Ok(()) => unwelcome = None,
+            Ok(()) => *unwelcome.lock() = None,
             // Retrying cannot fix this, so log it once for the operator.
             Err(refusal @ (Refusal::WrongRecipient { .. } | Refusal::NotTrusted { .. })) => {
-                if unwelcome.as_ref() != Some(&refusal) {
+                if unwelcome.lock().replace(refusal.clone()).as_ref() != Some(&refusal) {
                     tracing::error!(%refusal, "the cluster rejects this node's heartbeats");
                 }
-                unwelcome = Some(refusal);
             }
             Err(refusal) => tracing::debug!(%refusal, "heartbeat"),
         }

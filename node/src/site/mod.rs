@@ -19,6 +19,7 @@ mod planner;
 mod preferred_leader;
 pub(crate) mod promotion;
 pub(crate) mod query;
+pub(crate) mod readiness;
 mod releases;
 mod replication;
 mod reverted;
@@ -27,6 +28,7 @@ pub mod service;
 pub mod setup;
 pub(crate) mod standby_check;
 pub(crate) mod trash;
+pub mod unattended;
 pub(crate) mod upgrade;
 mod upkeep;
 

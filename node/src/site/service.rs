@@ -109,6 +109,7 @@ enveloped!(
     DrainNodeRequest,
     RemoveNodeRequest,
     TrustRequest,
+    RedeemSecretRequest,
     RenewRequest,
     UpgradeRequest,
     SetReplicationRequest,

@@ -351,6 +351,9 @@ async fn join_as(
         Err(_) => tracing::warn!(peer, "timed out fetching the cluster map"),
     }
     if former.is_none() {
+        // An interrupted `init` has left these, with which the first start would create a cluster.
+        data_dir.set_bootstrap(None).await?;
+        bootstrap::finish(&*env.disk).await?;
         data_dir.set_identity_at(&identity, FeatureLevel(reply.level)).await?;
     }
     Ok(identity)

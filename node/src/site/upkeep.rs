@@ -17,7 +17,7 @@ use super::service::{self, SiteService};
 use super::{numbers, replication};
 use crate::meta::Group;
 use crate::recovery;
-use crate::trust::expired;
+use crate::trust::{expired, secrets};
 
 #[tonic::async_trait]
 impl Upkeep for SiteService {
@@ -37,6 +37,16 @@ impl Upkeep for SiteService {
     ) -> Result<Response<pb::RenewReply>, Status> {
         self.at_leader_over(request, expired::renew, &|to, request| {
             Box::pin(async move { UpkeepClient::new(to).renew_expired(request).await })
+        })
+        .await
+    }
+
+    async fn redeem_secret(
+        &self,
+        request: Request<pb::RedeemSecretRequest>,
+    ) -> Result<Response<pb::RedeemSecretReply>, Status> {
+        self.at_leader_over(request, secrets::redeem, &|to, request| {
+            Box::pin(async move { UpkeepClient::new(to).redeem_secret(request).await })
         })
         .await
     }

@@ -11,6 +11,7 @@ use weft_core::refusal::Refusal;
 use weft_core::site::SiteCommand;
 use weft_core::site::access_keys::{self, AccessKey, KeyCommand, may_assume};
 use weft_core::site::accounts::MAX_LIFETIME_S;
+use weft_core::site::job_bindings::{self, GRACE_S, JobBinding};
 use weft_core::site::key_terms::{self, KeyTerms};
 use weft_core::site::trust::{self, User};
 use weft_core::view::View;
@@ -19,11 +20,14 @@ use weft_proto::pb::{self, keys_request::Ask};
 use weft_proto::trust::{Name, UserName};
 
 use super::admin::{check_key, failed, invalid, linear, random_secret, record, sign};
+use super::token;
 use crate::meta::Group;
 use crate::site::lead::{Act, ClusterLeader};
 
 /// The lifetime of the certificate with which a gateway acts as a key's user.
 const CERTIFICATE_S: i64 = 2 * 3600;
+/// The longest life of a key that a service user makes for itself, so that a job's token gives no lasting secret.
+const SERVICE_KEY_S: i64 = 86_400;
 
 /// One request. `caller` is `None` for a node, and in a plaintext cluster.
 pub(super) struct Keys<'a> {
@@ -41,6 +45,8 @@ struct Entry {
     terms: KeyTerms,
     /// `None` in a plaintext cluster.
     owner: Option<User>,
+    /// Whether a job's token gave it. Its `terms` then include [`GRACE_S`], in which it admits no new request.
+    is_of_job: bool,
 }
 
 type Rule = fn(&Principal, &Principal) -> bool;
@@ -67,6 +73,8 @@ pub(crate) fn keys<'a>(
             Ask::Revoke(id) => keys.revoke(id).await.map(one),
             Ask::Assume(assume) => keys.assume(assume).await,
             Ask::CertifyService(ask) => Box::pin(super::service_users::certify(&keys, ask)).await,
+            Ask::Exchange(token) => Box::pin(super::jobs::exchange(&keys, token)).await,
+            Ask::RenewGateway(ask) => Box::pin(super::renew_gateway::renew_if_due(&keys, ask)).await,
             _ if !keys.has_terms()? => {
                 Err(Refusal::UpgradeRequired { needed: FeatureLevel::SIGN_IN, current: group.level()? })
             }
@@ -104,13 +112,14 @@ impl Keys<'_> {
         let default_end = if wanted.is_some() { None } else { sign_in_ends };
         let mut inherited = None;
         if let Some(id) = ask.made_with {
-            let origin = self.find_valid(id)?.terms;
-            terms.parent = if origin.is_session { origin.parent } else { Some(id) };
+            let origin = self.find_valid(id)?;
+            terms.parent = if origin.terms.is_session { origin.terms.parent } else { Some(id) };
             if terms.parent.is_some() || wanted.is_none() {
                 inherited = self.sign_in_ends(&origin)?;
             }
         }
-        terms.expires = [wanted, ask.not_after, default_end, inherited].into_iter().flatten().min();
+        let service_end = self.is_service().then_some(self.now + SERVICE_KEY_S);
+        terms.expires = [wanted, ask.not_after, default_end, inherited, service_end].into_iter().flatten().min();
         if terms.has_expired(self.now) {
             return Err(invalid("the key would have expired already"));
         }
@@ -119,7 +128,7 @@ impl Keys<'_> {
             super::service_users::note_holder(self.leader, self.group, self.cred.principal, &owner.principal).await?;
         }
 
-        let entry = Entry { key, terms, owner };
+        let entry = Entry { key, terms, owner, is_of_job: false };
         self.store(&entry).await?;
         self.note("access key created", &entry).await?;
         self.with_secret(&entry)
@@ -134,7 +143,7 @@ impl Keys<'_> {
 
     /// Opens a session with a key whose secret the gateway has checked.
     async fn open_session(&self, ask: pb::KeySession) -> Result<pb::AccessKey, Refusal> {
-        let Entry { key: parent, terms: parent_terms, owner } = self.find_valid(ask.key)?;
+        let Entry { key: parent, terms: parent_terms, owner, .. } = self.find_valid(ask.key)?;
         if parent_terms.is_session {
             return Err(Refusal::NoEntry);
         }
@@ -145,7 +154,7 @@ impl Keys<'_> {
         let mut terms = session_terms(&key, parent_terms.expires.map_or(wanted, |expires| expires.min(wanted)));
         terms.parent = Some(parent.id);
 
-        let entry = Entry { key, terms, owner };
+        let entry = Entry { key, terms, owner, is_of_job: false };
         self.store(&entry).await?;
         self.with_secret(&entry)
     }
@@ -153,9 +162,35 @@ impl Keys<'_> {
     /// Opens a session for a person who has just signed in.
     pub(super) async fn session_of(&self, user: User, expires: i64) -> Result<pb::AccessKey, Refusal> {
         let key = self.new_key(usual_cred(&user.principal));
-        let entry = Entry { terms: session_terms(&key, expires), key, owner: Some(user) };
+        let entry = Entry { terms: session_terms(&key, expires), key, owner: Some(user), is_of_job: false };
         self.store(&entry).await?;
         self.with_secret(&entry)
+    }
+
+    /// The session that all jobs of a binding get with this expiry. The first of them opens it.
+    pub(super) async fn shared_session(
+        &self,
+        user: &User,
+        binding: &JobBinding,
+        expires: i64,
+    ) -> Result<pb::AccessKey, Refusal> {
+        let name = token::hash(format!("{} {expires}", binding.nonce).as_bytes());
+        let id = u64::from_be_bytes(*name.first_chunk().expect("a digest has 32 bytes"));
+        let key = AccessKey { id, ..self.new_key(usual_cred(&user.principal)) };
+        let mut terms = session_terms(&key, expires + GRACE_S);
+        terms.parent = Some(binding.identity.id());
+        let new = Entry { key, terms, owner: Some(user.clone()), is_of_job: true };
+
+        let find = || self.group.read_local(|view| access_keys::key(view, id));
+        let stored = if find()?.is_none() { self.store(&new).await } else { Ok(()) };
+        match find()?.filter(|key| key.user == user.principal.id) {
+            Some(key) => self.with_secret(&Entry { key, ..new }),
+            None => Err(stored.err().unwrap_or(Refusal::NoEntry)),
+        }
+    }
+
+    fn is_service(&self) -> bool {
+        self.caller.as_ref().is_some_and(Principal::is_service)
     }
 
     fn new_key(&self, cred: Cred) -> AccessKey {
@@ -200,10 +235,15 @@ impl Keys<'_> {
     }
 
     async fn assume(&self, assume: pb::AssumeKey) -> Result<pb::KeysReply, Refusal> {
-        let entry = self.find_valid(assume.id)?;
+        let is_confirmation = assume.is_running && assume.public_key.is_empty();
+        let entry = if is_confirmation { self.find_running(assume.id)? } else { self.find_valid(assume.id)? };
         let mut reply = pb::KeysReply { keys: vec![self.with_secret(&entry)?], ..pb::KeysReply::default() };
         let Some(owner) = entry.owner.as_ref().filter(|_| !assume.public_key.is_empty()) else { return Ok(reply) };
 
+        // It could alternate between keys and certificates for ever.
+        if self.is_service() {
+            return Err(Refusal::Denied);
+        }
         check_key(&assume.public_key)?;
         let until = entry.valid_until().unwrap_or(i64::MAX).min(self.now + CERTIFICATE_S);
         reply.certificate = Some(self.certify(&owner.principal, &assume.public_key, until).await?);
@@ -235,6 +275,12 @@ impl Keys<'_> {
 
     /// A key that works, and whose user the caller may act as.
     fn find_valid(&self, id: u64) -> Result<Entry, Refusal> {
+        let entry = self.find_running(id)?;
+        if entry.expires().is_some_and(|expires| expires <= self.now) { Err(Refusal::NoEntry) } else { Ok(entry) }
+    }
+
+    /// As [`Keys::find_valid`], for a request that has begun already.
+    fn find_running(&self, id: u64) -> Result<Entry, Refusal> {
         let entry = self.find(id, may_assume)?;
         let is_revoked = entry.owner.as_ref().is_some_and(|owner| owner.revoked);
         let has_expired = entry.valid_until().is_some_and(|until| until <= self.now);
@@ -245,7 +291,9 @@ impl Keys<'_> {
     fn complete(&self, key: AccessKey) -> Result<Entry, Refusal> {
         let terms = key_terms::of(self.view, key.id).map_err(failed)?;
         let owner = access_keys::user(self.view, key.user).map_err(failed)?;
-        Ok(Entry { key, terms, owner })
+        let binding = terms.parent.map(|parent| job_bindings::by_id(self.view, parent)).transpose().map_err(failed)?;
+        let is_of_job = terms.is_session && binding.flatten().is_some();
+        Ok(Entry { key, terms, owner, is_of_job })
     }
 
     fn may(&self, rule: Rule, owner: Option<&User>) -> bool {
@@ -253,10 +301,10 @@ impl Keys<'_> {
     }
 
     /// A session that a key opened can be opened again for as long as that key lasts.
-    fn sign_in_ends(&self, terms: &KeyTerms) -> Result<Option<i64>, Refusal> {
-        match terms.parent.filter(|_| terms.is_session) {
+    fn sign_in_ends(&self, entry: &Entry) -> Result<Option<i64>, Refusal> {
+        match entry.terms.parent.filter(|_| entry.terms.is_session && !entry.is_of_job) {
             Some(parent) => Ok(key_terms::of(self.view, parent).map_err(failed)?.expires),
-            None => Ok(terms.expires),
+            None => Ok(entry.expires()),
         }
     }
 
@@ -272,7 +320,7 @@ impl Keys<'_> {
     }
 
     fn describe(&self, entry: &Entry) -> Result<pb::AccessKey, Refusal> {
-        let Entry { key, terms, owner } = entry;
+        let Entry { key, terms, owner, .. } = entry;
         Ok(pb::AccessKey {
             id: key.id,
             user_id: key.user.0,
@@ -283,10 +331,10 @@ impl Keys<'_> {
             created: key.made.secs,
             secret: String::new(),
             label: terms.label.clone(),
-            expires: terms.expires,
+            expires: entry.expires(),
             last_used: terms.last_used,
             is_session: terms.is_session,
-            sign_in_ends: self.sign_in_ends(terms)?,
+            sign_in_ends: self.sign_in_ends(entry)?,
             parent: terms.parent,
             valid_until: entry.valid_until(),
             is_use_due: terms.is_use_due(self.now) && self.has_terms()? && !self.group.is_frozen(),
@@ -301,6 +349,11 @@ impl Keys<'_> {
 }
 
 impl Entry {
+    /// When it stops admitting requests.
+    fn expires(&self) -> Option<i64> {
+        self.terms.expires.map(|expires| if self.is_of_job { expires - GRACE_S } else { expires })
+    }
+
     fn valid_until(&self) -> Option<i64> {
         self.terms.expires.into_iter().chain(self.owner.as_ref().map(|owner| owner.until)).min()
     }

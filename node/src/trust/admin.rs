@@ -23,7 +23,7 @@ use zeroize::Zeroizing;
 
 use super::authority::{self, USER_S};
 use super::token::{self, JoinToken};
-use super::{Audit, KeyStore};
+use super::{Audit, KeyStore, jobs, secrets};
 pub use crate::deprecated::trust_admin::*;
 use crate::env::{Clock, Rng};
 use crate::meta::Group;
@@ -89,6 +89,7 @@ pub(crate) fn trust<'a>(
         let trust_admin = &leader.trust_admin;
         let note = |event, what: String| leader.note(group, by, Act::new(event, what));
         let note_user = |event, user: &Principal| leader.note(group, by, user_act(event, user));
+        let done = |()| pb::TrustReply::default();
         match ask {
             Ask::AddUser(add) => {
                 let reply = add_user(leader, group, add).await?;
@@ -128,6 +129,12 @@ pub(crate) fn trust<'a>(
                 note("join token made", format!("{token:?}")).await?;
                 Ok(pb::TrustReply { token: token.encode().to_string(), ..pb::TrustReply::default() })
             }
+            Ask::AddSecret(secret) => secrets::add(leader, group, by, secret).await.map(done),
+            Ask::RevokeSecret(id) => secrets::revoke(leader, group, by, id).await.map(done),
+            Ask::ListSecrets(_) => Ok(pb::TrustReply { secrets: secrets::list(group).await?, ..done(()) }),
+            Ask::BindJob(binding) => jobs::bind(leader, group, by, binding).await.map(done),
+            Ask::UnbindJob(binding) => jobs::unbind(leader, group, by, binding).await.map(done),
+            Ask::ListJobs(_) => Ok(pb::TrustReply { bindings: jobs::list(group).await?, ..done(()) }),
             Ask::RotateKeys(_) => {
                 record(group).await?.may_add_key(trust_admin.now())?;
                 change(leader, group, TrustCommand::AddKey { secret: random_secret(&*trust_admin.dice) }).await?;
@@ -259,6 +266,10 @@ pub(crate) async fn check_token(
         let why = "this cluster requires a join token: `weft cluster token` prints one for `weft cluster join --token`";
         return Err(Refusal::NotTrusted { why: why.into() });
     }
+    if secrets::admits_node(&*view, request)? {
+        return Ok(true);
+    }
+
     let id = request.token;
     let hash = token::hash(&request.token_secret);
     trust::check_token(&*view, leader.trust_admin.now(), id, &hash, incarnation).map_err(failed)??;

@@ -21,7 +21,7 @@ pub(super) async fn sign_in(keys: &Keys<'_>, ask: pb::SignIn) -> Result<pb::Keys
 
     let person = Box::new(parse(ask.clone()));
     // These refusals describe other accounts. The state machine refuses a caller that is no gateway.
-    if gateway.is_admin() || gateway.roles.iter().any(|role| role == access_keys::GATEWAY) {
+    if gateway.is_admin() || access_keys::is_gateway(gateway) {
         group.read_local(|view| accounts::check_claim(view, gateway.tenant, &person))??;
         group.read_local(|view| accounts::check_newcomer(view, gateway.tenant, &person))??;
     }

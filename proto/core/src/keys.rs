@@ -224,6 +224,16 @@ pub(crate) fn site_key_terms(id: u64) -> Bytes {
     Key::of(SITE).u8(84).u64(id).done()
 }
 
+/// The binding of a job to a service user.
+pub(crate) fn site_job_binding(id: u64) -> Bytes {
+    Key::of(SITE).u8(86).u64(id).done()
+}
+
+/// A cluster secret.
+pub(crate) fn site_secret(id: u64) -> Bytes {
+    Key::of(SITE).u8(87).u64(id).done()
+}
+
 /// A person at an identity provider, as the gateways of one tenant know them.
 pub(crate) fn site_account(scope: TenantId, issuer: &str, subject: &str) -> Bytes {
     Key::of(SITE).u8(85).u32(scope.0).u64(issuer.len() as u64).name(issuer.as_bytes()).name(subject.as_bytes()).done()

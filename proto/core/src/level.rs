@@ -306,6 +306,10 @@ impl SiteCommand {
                     | Change::RevokeServiceUser { .. },
                 ..
             } => FeatureLevel::REFERENCES,
+            SiteCommand::Key(KeyCommand::Bind(_) | KeyCommand::Unbind { .. })
+            | SiteCommand::Trust(TrustCommand::AddSecret(_) | TrustCommand::RevokeSecret { .. }) => {
+                FeatureLevel::REFERENCES
+            }
             SiteCommand::Storage(command) if command.needs_handover() => FeatureLevel::HANDOVER,
             SiteCommand::Govern {
                 change:

@@ -62,5 +62,6 @@ mod tls;
 mod tree;
 mod trust;
 mod two_mounts;
+mod unattended;
 mod wan;
 mod wipes;

@@ -142,7 +142,7 @@ Examples:
 }
 
 /// Names a repository.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(crate) struct RepositoryArgs {
     /// A directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX
     #[arg(value_name = "REPO", value_parser = clap::builder::NonEmptyStringValueParser::new())]

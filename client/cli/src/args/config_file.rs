@@ -205,7 +205,7 @@ impl Parser<'_> {
         let line = self.line(value.span().start);
         let long = option.get_long().unwrap_or_default();
         let is_switch = matches!(option.get_action(), ArgAction::SetTrue);
-        let is_file = option.get_value_names().is_some_and(|names| names == ["FILE"]);
+        let is_file = option.get_value_names().is_some_and(|names| names == ["FILE"] || names == ["DIR"]);
 
         let value = match value.get_ref() {
             DeValue::Boolean(false) if is_switch => return Ok(()),

@@ -8,9 +8,9 @@ use weft_dataops::tracking::Roots;
 use weft_listener::Network;
 use weft_oidc::Url;
 
-use super::DEFAULT_STREAMS;
 use super::oidc::OidcArgs;
 use super::values::{duration, lifetime, listen_address};
+use super::{DEFAULT_STREAMS, JobArgs};
 use crate::failure::Failure;
 
 #[derive(Debug, Default, Args)]
@@ -85,6 +85,8 @@ pub(crate) struct GatewayArgs {
     pub(crate) upload_expiry: Duration,
     #[command(flatten)]
     pub(crate) oidc: OidcArgs,
+    #[command(flatten)]
+    pub(crate) jobs: JobArgs,
 }
 
 #[derive(Debug, Default, Args)]

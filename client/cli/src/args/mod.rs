@@ -7,11 +7,14 @@ mod files;
 mod gateway;
 mod governance;
 mod help;
+mod if_not_exists;
+mod jobs;
 mod mirror;
 mod mount_helper;
 mod node;
 mod oidc;
 mod release;
+mod secret;
 mod session;
 mod share;
 mod snapshot;
@@ -46,6 +49,7 @@ pub(crate) use self::files::{
 };
 pub(crate) use self::gateway::{GatewayArgs, KeyCommand, TlsArgs, UiArgs};
 pub(crate) use self::governance::{AccessCommand, AuditArgs, CatalogCommand, PolicyCommand};
+pub(crate) use self::jobs::{BindingArgs, JobArgs};
 pub(crate) use self::mirror::{KeepPathsArgs, MirrorCommand, PolicyArgs};
 pub(crate) use self::mount_helper::{Invocation, MountRequest, UnmountRequest};
 pub(crate) use self::node::{AcceptLossArgs, ClusterCommand, DevArgs, FsckArgs, NodeArgs, NodeCommand};
@@ -54,6 +58,7 @@ pub(crate) use self::release::{
     DatasetCommand, EnvCommand, LineageArgs, LineageFormat, ListArgs, ModelCommand, PublishArgs, ReleaseCommand,
     ReportCommand, ServeArgs,
 };
+pub(crate) use self::secret::{SecretCommand, UnattendedArgs};
 pub(crate) use self::session::SessionCommand;
 pub(crate) use self::share::{HandOverArgs, ShareArgs};
 pub(crate) use self::snapshot::{Keep, SnapshotCommand, SnapshotName};
@@ -92,6 +97,8 @@ pub(crate) struct Cli {
     pub(crate) connect: ConnectArgs,
     #[command(subcommand)]
     pub(crate) command: Command,
+    #[arg(skip)]
+    pub(crate) if_not_exists: bool,
 }
 
 /// Options for connecting to a cluster.
@@ -146,7 +153,7 @@ pub(crate) struct WithJson<C: Subcommand> {
 
 /// The definition of the command line, with its help.
 pub(crate) fn command() -> clap::Command {
-    help::finish(Cli::command()).mut_subcommands(synonyms::add)
+    help::finish(if_not_exists::add(Cli::command())).mut_subcommands(synonyms::add)
 }
 
 /// This process's arguments, interpreted by the name under which it runs. Exits on a usage error.
@@ -167,6 +174,8 @@ impl Cli {
             None => error,
         })?;
         let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+
+        cli.if_not_exists = if_not_exists::is_given(&matches);
 
         let typed = |option| matches.value_source(option) == Some(ValueSource::CommandLine);
         cli.connect.typed =
@@ -221,7 +230,8 @@ pub(crate) enum Command {
 Examples:
   weft login https://weft.example.org
   weft login                                              again, at the same address
-  weft login https://weft.example.org --context prod      choose the context's name")]
+  weft login https://weft.example.org --context prod      choose the context's name
+  weft login https://weft.example.org --token-file token  as a job: see `weft user bind --help`")]
     Login(LoginArgs),
     /// Delete the credential of `weft login`, and its context
     #[command(after_help = "Examples:\n  weft logout\n  weft logout --context prod")]
@@ -373,7 +383,7 @@ MLflow's clients need MLFLOW_TRACKING_URI=http://ADDR/mlflow, with the key and i
 and MLFLOW_TRACKING_PASSWORD. The Hub's need HF_ENDPOINT=http://ADDR/hub, HF_TOKEN=KEY:SECRET and HF_HUB_DISABLE_XET=1.
 An Iceberg REST catalog has the URI http://ADDR/iceberg, the token KEY:SECRET, and a bucket as its warehouse.
 
-On each port, /.weft/health and /.weft/metrics need no key. SIGTERM or Ctrl-C finishes the requests in flight.")]
+On each port, /.weft/health, /.weft/live and /.weft/metrics need no key. SIGTERM or Ctrl-C finishes the requests in flight.")]
     Gateway(Box<GatewayArgs>),
     /// Open the web console on this machine, as you. It prints a link with a token
     #[command(
@@ -503,7 +513,12 @@ Examples:
   weft node list                             list the nodes with their labels and usage
   weft node drain 4                          empty node 4, and wait until it is safe to remove
 
-The data directory must belong to a cluster: see `weft cluster init` and `weft cluster join`.";
+The data directory must belong to a cluster: see `weft cluster init` and `weft cluster join`. Or start all nodes with the
+same command, and the same `peers` and secret. An empty node then joins, and the first of the peers creates the cluster if all
+of them are empty:
+  weft node --config node.toml --join-secret-file join.secret --create lab
+
+Variables replace the file's settings, as WEFT_NODE_DATA and WEFT_NODE_LABELS_HOST do `data` and `labels.host`.";
 
 const MOUNT_EXAMPLES: &str = "\
 Examples:

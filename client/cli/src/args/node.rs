@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, builder::ValueParser};
 use weft_node::settings::Role;
 
-use super::values;
 use super::volume::ReplicationArgs;
+use super::{SecretCommand, UnattendedArgs, values};
 
 /// `weft dev`.
 #[derive(Debug, Args)]
@@ -52,8 +52,8 @@ pub(crate) struct NodeArgs {
     /// Resource profile: `server`, or `edge` to use little memory on a small machine. Default: the configured role
     #[arg(long, value_name = "ROLE", value_parser = ValueParser::new(role))]
     pub(crate) role: Option<Role>,
-    /// TOML file with the node's settings
-    #[arg(long, value_name = "FILE", required_unless_present = "print_config")]
+    /// TOML file with the node's settings. It is optional if WEFT_NODE_DATA is set
+    #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// Print the settings as commented TOML and exit: those of --config, or the defaults
     #[arg(long)]
@@ -61,6 +61,8 @@ pub(crate) struct NodeArgs {
     /// Exit when standard input closes, so that the node does not outlive its parent process
     #[arg(long, hide = true)]
     pub(crate) end_with_stdin: bool,
+    #[command(flatten)]
+    pub(crate) unattended: UnattendedArgs,
 }
 
 fn role(text: &str) -> Result<Role, String> {
@@ -141,7 +143,7 @@ To add more nodes, see `weft cluster join --help`.")]
     Init {
         /// The node's settings file. Its data directory must be empty or missing
         #[arg(long, value_name = "FILE")]
-        config: PathBuf,
+        config: Option<PathBuf>,
         /// The cluster's name
         #[arg(long)]
         name: String,
@@ -167,6 +169,9 @@ The token also identifies the cluster that the new node should trust. Treat it l
         #[arg(long, default_value_t = 3600, value_name = "SECONDS", value_parser = values::seconds(1..=2_592_000))]
         expires: u32,
     },
+    /// Manage reusable secrets, with which nodes join and gateways get credentials without an operator
+    #[command(subcommand, arg_required_else_help = true)]
+    Secret(SecretCommand),
     /// Rotate the capability signing key, or with --ca the cluster's CA, without downtime
     #[command(after_help = "\
 Examples:
@@ -193,7 +198,7 @@ Example, on the second machine:
     Join {
         /// The node's settings file. Its data directory must be empty or missing
         #[arg(long, value_name = "FILE")]
-        config: PathBuf,
+        config: Option<PathBuf>,
         /// Any running node of the cluster
         #[arg(long, value_name = "HOST:PORT", value_parser = ValueParser::new(values::address))]
         peer: String,
@@ -277,7 +282,7 @@ An existing credential file is kept as FILE.old. The audit trail records the rec
     RecoverAdmin {
         /// The node's settings file
         #[arg(long, value_name = "FILE")]
-        config: PathBuf,
+        config: Option<PathBuf>,
         /// The administrator. A running cluster adds this user if necessary
         #[arg(long, default_value = "admin")]
         name: String,
@@ -318,7 +323,7 @@ If a node is too old or not running, nothing changes, the node is named, and the
 pub(crate) struct AcceptLossArgs {
     /// The settings file of a stopped, surviving metadata node
     #[arg(long, value_name = "FILE")]
-    pub(crate) config: PathBuf,
+    pub(crate) config: Option<PathBuf>,
     /// The ids of all metadata nodes that will not come back. The recovery then waits for every other one, and gives
     /// up a group that none of those has. Without this, such a group stays unavailable
     #[arg(long, value_name = "NODE,..", value_delimiter = ',')]

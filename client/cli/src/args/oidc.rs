@@ -94,6 +94,16 @@ pub(crate) struct LoginArgs {
     /// Sign in through the console, and paste the code that it shows. Default: only if the provider has no device flow
     #[arg(long)]
     pub(crate) console: bool,
+    /// Sign in as a job, with the OpenID Connect token in this file. A process in the background then renews the credential
+    /// from that file, until `weft logout`
+    #[arg(long, value_name = "FILE", conflicts_with = "console")]
+    pub(crate) token_file: Option<PathBuf>,
+    /// Renew in this process instead, as a sidecar container does
+    #[arg(long, requires = "token_file")]
+    pub(crate) foreground: bool,
+    /// Only renew the login of --context
+    #[arg(long, hide = true)]
+    pub(crate) renew: bool,
     /// The algorithm of the credential's key
     #[arg(long, value_enum, value_name = "TYPE", default_value_t = KeyType::Ed25519, ignore_case = true)]
     pub(crate) key_type: KeyType,

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Subcommand, builder::ValueParser};
 
-use super::values;
+use super::{BindingArgs, values};
 
 /// Root squashing: whether a credential may act as uid and gid 0.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -67,7 +67,7 @@ no copy: `weft user renew` issues another. If it was stolen, revoke the user.")]
         tenant: String,
         /// User ids that the credential may act as, such as 1000 or 1000-1999,2500; `*` is all, including root. Other
         /// ids are rejected, except that an unlisted root is mapped to `nobody` (uid 65534), regardless of mount
-        /// options. Default: a new uid, which root is then mapped to
+        /// options. Default: a new uid, to which the local user of each process is mapped
         #[arg(long, value_name = "IDS", default_value = "")]
         uids: String,
         /// Group ids that the credential may act as; others are dropped from requests. Default: the same as --uids
@@ -88,7 +88,7 @@ no copy: `weft user renew` issues another. If it was stolen, revoke the user.")]
         /// The algorithm of the credential's key
         #[arg(long, value_enum, value_name = "TYPE", default_value_t = KeyType::Ed25519, ignore_case = true)]
         key_type: KeyType,
-        /// Where to write the credential. Default: NAME.credential
+        /// Where to write the credential; `-` is standard output. Default: NAME.credential
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },
@@ -123,13 +123,29 @@ Mounts reload their credential file every two seconds, so replacing it with `mv`
         /// The algorithm of the credential's key
         #[arg(long, value_enum, value_name = "TYPE", default_value_t = KeyType::Ed25519, ignore_case = true)]
         key_type: KeyType,
-        /// Where to write the credential. Default: NAME.credential
+        /// Where to write the credential; `-` is standard output. Default: NAME.credential
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
         /// Overwrite an existing credential file
         #[arg(long)]
         replace: bool,
     },
+    /// Let a pod or a CI job act as a service user, with the token that its platform gives it
+    #[command(after_help = "\
+Examples:
+  weft user add trainer --service-of risk --out - > /dev/null
+  weft user bind trainer --issuer https://kubernetes.default.svc.cluster.local --audience weft \\
+      --subject system:serviceaccount:ml:trainer
+  weft user bind trainer --issuer https://token.actions.githubusercontent.com --audience weft \\
+      --subject repo:acme/churn:ref:refs/heads/main
+
+The job then runs `weft login URL --token-file FILE`. S3 clients call AssumeRoleWithWebIdentity at the S3 gateway, with the
+role arn:aws:iam::000000000000:role/trainer.")]
+    Bind(BindingArgs),
+    /// Remove a job's binding. Its keys end at once, and its credentials within an hour
+    Unbind(BindingArgs),
+    /// List the jobs that are bound to service users
+    Bindings,
     /// List your groups' service users or, as an administrator, all your users
     List,
     /// Revoke a user and all of its credentials

@@ -1,6 +1,6 @@
 //! `weft cluster`. The larger subcommands have their own modules.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::json;
 use weft_client::CredentialFile;
@@ -26,11 +26,12 @@ pub(crate) async fn run(to: &ConnectArgs, command: ClusterCommand, json: bool) -
         }
         ClusterCommand::SkipNumbers => recover::skip_numbers(to, json).await,
         ClusterCommand::RecoverAdmin { config, name, out } => {
-            recover::recover_admin(to, &config, &name, out, json).await
+            recover::recover_admin(to, config.as_deref(), &name, out, json).await
         }
         ClusterCommand::Replication(args) => replication::run(to, None, args, json).await,
         ClusterCommand::Retention { time } => super::undo::retention(to, time, json).await,
         ClusterCommand::Token { expires } => token(to, expires, json).await,
+        ClusterCommand::Secret(command) => super::secret::run(to, command, json).await,
         ClusterCommand::Rotate { ca, drop, now } => rotate(to, ca, drop, now, json).await,
         ClusterCommand::Status => status::run(to, json).await,
         ClusterCommand::Wait => wait::run(to, json).await,
@@ -41,14 +42,14 @@ pub(crate) async fn run(to: &ConnectArgs, command: ClusterCommand, json: bool) -
 /// Creates a cluster.
 async fn init(
     to: &ConnectArgs,
-    config: PathBuf,
+    config: Option<PathBuf>,
     name: String,
     groups: u32,
     replication: u8,
     plain: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    let settings = local_node::load(&config)?;
+    let settings = local_node::settings(config.as_deref())?;
     let (identity, admin) = match plain {
         true => (local_node::init(&settings, &name, groups, replication).await?, None),
         false => {
@@ -63,7 +64,7 @@ async fn init(
         }
     };
 
-    let config = config.display();
+    let config = config_option(config.as_deref());
     let node = identity.node;
     if json {
         let credential = admin.map(|path| path.display().to_string());
@@ -74,7 +75,7 @@ async fn init(
     if let Some(path) = &admin {
         output::line(format!("the administrator's credential is {}: keep it safe", path.display()))?;
     }
-    output::line(format!("start it:        weft node --config {config}"))?;
+    output::line(format!("start it:        weft node{config}"))?;
 
     let addr = advertised_addr(&settings);
     match admin {
@@ -95,13 +96,13 @@ async fn init(
 /// Joins a running cluster.
 async fn join(
     to: &ConnectArgs,
-    config: PathBuf,
+    config: Option<PathBuf>,
     peer: String,
     token: Option<String>,
     reinstate: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    let settings = local_node::load(&config)?;
+    let settings = local_node::settings(config.as_deref())?;
     let token = match token.as_deref() {
         Some("-") => {
             let mut line = Zeroizing::new(String::with_capacity(1024));
@@ -121,7 +122,7 @@ async fn join(
     }
 
     output::line(format!("joined cluster {site} as node {node}, with data in {}", settings.data.display()))?;
-    output::line(format!("start it: weft node --config {}", config.display()))
+    output::line(format!("start it: weft node{}", config_option(config.as_deref())))
 }
 
 /// Prints a join token.
@@ -167,6 +168,11 @@ async fn rotate(to: &ConnectArgs, ca: bool, drop: bool, now: bool, json: bool) -
 
     output::done(json, json!({ "ca": ca, "drop": drop, "now": now }), said)?;
     close(&client).await
+}
+
+/// `--config` as the next command needs it.
+pub(super) fn config_option(config: Option<&Path>) -> String {
+    config.map(|path| format!(" --config {}", path.display())).unwrap_or_default()
 }
 
 fn advertised_addr(settings: &weft_node::settings::Settings) -> String {

@@ -1,14 +1,18 @@
 //! `weft gateway`.
 
+use std::sync::Arc;
+
 use futures::FutureExt;
-use futures::future::OptionFuture;
+use futures::future::{OptionFuture, join4};
 use tokio::net::TcpListener;
 use weft_client::fs::Fs;
-use weft_client::{ConnectOptions, Connector, CredentialFile, Kind, process_cred};
+use weft_client::{ConnectOptions, Connector, Cred, CredentialFile, Kind};
 use weft_console::Platform;
 use weft_kafka::{Tls, Tuning};
 use weft_listener::{Certificate, Limits};
+use weft_oidc::jobs::JobVerifier;
 
+use super::gateway_credential::{keep_renewed, own_cred};
 use super::sso;
 use crate::args::{self, ConnectArgs, GatewayArgs, TlsArgs};
 use crate::connect::{self, close, connect_with};
@@ -24,6 +28,7 @@ pub(crate) struct Gateway {
     pub(crate) ui: Option<Service<weft_console::Options>>,
     pub(crate) api: Option<Service<Api>>,
     platform: Platform,
+    credential: Option<CredentialFile>,
 }
 
 pub(crate) struct S3 {
@@ -89,6 +94,8 @@ impl Gateway {
         platform.endpoints.has_kafka_tls = tls.is_some();
         platform.url.clone_from(&args.ui_url);
         platform.provider = provider;
+        let jobs = JobVerifier::new(args.jobs.config()).map_err(|error| Failure::new(error.to_string()))?;
+        platform.jobs = Some(Arc::new(jobs));
         platform.idle_timeout = args.idle_timeout;
         platform.users = Some(limits(&args).users);
         platform.trusted_proxies = args.tls.trusted_proxies();
@@ -108,18 +115,24 @@ impl Gateway {
         let ui = ui.map(|listener| start_ui(listener, &args, tls.clone(), connect.clone())).transpose()?;
         connector.options = weft_s3::client_options(connect);
         connector.credential = connector.credential.map(CredentialFile::reloading);
-        let fs = Fs::new(connect::connect_by(connector.clone()).await?, process_cred());
+        let credential = connector.credential.clone();
+        let client = connect::connect_by(connector.clone()).await?;
+        let cred = own_cred(&client);
+        let fs = Fs::new(client, cred.clone());
         if let Some(provider) = &platform.provider {
             sso::check(provider, fs.client()).await?;
         }
 
-        let api = OptionFuture::from(api.map(|listener| start_api(listener, options, &connector))).await.transpose()?;
+        let api = OptionFuture::from(api.map(|listener| start_api(listener, options, &connector, &cred)))
+            .await
+            .transpose()?;
         let s3 = s3.map(|listener| start_s3(listener, &fs, &args, tls.clone(), &connector));
         let s3 = OptionFuture::from(s3).await.transpose()?;
-        let kafka =
-            OptionFuture::from(kafka.map(|listener| start_kafka(listener, &args, tls, connector))).await.transpose()?;
+        let kafka = OptionFuture::from(kafka.map(|listener| start_kafka(listener, &args, tls, connector, cred)))
+            .await
+            .transpose()?;
         platform.endpoints.kafka = kafka.as_ref().map(|kafka| kafka.address.clone()).or(args.kafka_advertise);
-        Ok(Gateway { fs, s3, kafka, ui, api, platform })
+        Ok(Gateway { fs, s3, kafka, ui, api, platform, credential })
     }
 
     /// Serves until `stop` completes, and finishes the requests in flight.
@@ -127,7 +140,8 @@ impl Gateway {
         let stop = stop.shared();
         let own = self.s3.as_ref().map(|s3| s3.server.own.clone());
         let s3 = self.s3.map(|Service { listener, server: S3 { options, limits, own }, .. }| {
-            weft_s3::serve_with_limits(self.fs.clone(), own, listener, options, limits, stop.clone())
+            let jobs = self.platform.jobs.clone();
+            weft_s3::serve_with_jobs(self.fs.clone(), own, listener, options, limits, jobs, stop.clone())
         });
 
         let kafka = self.kafka.map(|kafka| kafka.server.serve(kafka.listener, stop.clone()));
@@ -138,12 +152,12 @@ impl Gateway {
 
         let api = self.api.map(|api| api.server.serve(api.listener, stop.clone()));
 
-        let (.., api) = tokio::join!(
-            OptionFuture::from(s3),
-            OptionFuture::from(kafka),
-            OptionFuture::from(ui),
-            OptionFuture::from(api)
-        );
+        let all =
+            join4(OptionFuture::from(s3), OptionFuture::from(kafka), OptionFuture::from(ui), OptionFuture::from(api));
+        let (.., api) = tokio::select! {
+            served = all => served,
+            never = Box::pin(keep_renewed(self.fs.client(), self.credential.as_ref())) => match never {},
+        };
 
         let closed = OptionFuture::from(own.as_ref().map(|own| close(own.client()))).await;
         close(self.fs.client()).await.and(closed.unwrap_or(Ok(()))).and(api.unwrap_or(Ok(())))
@@ -169,13 +183,14 @@ async fn start_api(
     listener: TcpListener,
     options: weft_api::Options,
     connector: &Connector,
+    cred: &Cred,
 ) -> Result<Service<Api>, Failure> {
     let scheme = if options.tls.is_some() { "https" } else { "http" };
     let address = format!("{scheme}://{}", listener.local_addr().doing("listen")?);
     let connect = async || connect_with(options.connect.clone(), connector.credential.as_ref()).await;
 
-    let fs = Fs::new(connect().await?, process_cred());
-    let own = Fs::new(connect().await?, process_cred());
+    let fs = Fs::new(connect().await?, cred.clone());
+    let own = Fs::new(connect().await?, cred.clone());
     own.client().act_as_gateway();
     Ok(Service { address, listener, server: Api { options, fs, own } })
 }
@@ -200,7 +215,11 @@ async fn start_s3(
     own.act_as_gateway();
 
     let options = weft_s3::Options { buckets, domain, tls, upload_expiry: args.upload_expiry, connect };
-    Ok(Service { address, listener, server: S3 { options, limits: limits(args), own: Fs::new(own, process_cred()) } })
+    Ok(Service {
+        address,
+        listener,
+        server: S3 { options, limits: limits(args), own: Fs::new(own, fs.cred().clone()) },
+    })
 }
 
 fn start_ui(
@@ -226,6 +245,7 @@ async fn start_kafka(
     args: &GatewayArgs,
     tls: Option<Certificate>,
     connector: Connector,
+    cred: Cred,
 ) -> Result<Service<weft_kafka::Gateway>, Failure> {
     let local = listener.local_addr().doing("listen")?;
     let given = args.kafka_advertise.as_ref().or(args.kafka.as_ref()).and_then(|addr| addr.rsplit_once(':'));
@@ -240,7 +260,7 @@ async fn start_kafka(
     let streams = args.streams.clone();
     let advertise = (bare_host.into(), port);
     let first = tls.as_ref().map(|tls| Tls { config: tls.server_config(), certificate: tls.leaf() });
-    let options = weft_kafka::Options { streams, advertise, tls: first, connector, cred: process_cred() };
+    let options = weft_kafka::Options { streams, advertise, tls: first, connector, cred };
 
     let mut tuning = Tuning::default();
     tuning.compaction_memory = args.compaction_memory.unwrap_or(tuning.compaction_memory);

@@ -1,11 +1,14 @@
 //! `weft login` and `weft logout`.
 
+use std::time::Duration;
+
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use weft_client::sign_in::CredentialRequest;
 use weft_client::{Context, Contexts, Selection, Timestamp};
 use weft_oidc::login::{Admission, Gateway};
 
+use super::job_login;
 use crate::args::{ConnectArgs, LoginArgs};
 use crate::connect;
 use crate::failure::{Doing, Failure};
@@ -23,30 +26,55 @@ impl From<weft_oidc::Error> for Failure {
 }
 
 pub(crate) async fn login(to: &ConnectArgs, args: LoginArgs) -> Result<(), Failure> {
-    let contexts = Contexts::load()?;
-    let (known, mut login) = plan(&contexts, to.context.as_deref(), &args)?;
+    if args.renew {
+        return job_login::renew(to.context.as_deref().unwrap_or_default(), false).await;
+    }
+
+    let named = to.context.as_deref();
+    let (known, mut login) = plan(&Contexts::load()?, named, &args)?;
     let gateway = Gateway::new(weft_oidc::parse_url(&login.url)?, login.ca_cert.as_deref())?;
     let request = CredentialRequest::new(args.key_type.into()).doing("generate a key")?;
 
-    let Admission { user, groups, certificate, cluster, nodes, endpoints, .. } = match args.console {
-        true => through_console(&gateway, request.public_key()).await?,
-        false => by_any_flow(&gateway, request.public_key()).await?,
+    let public_key = request.public_key();
+    let Admission { user, groups, certificate, cluster, nodes, endpoints, .. } = match &login.token_file {
+        Some(file) => job_login::exchange(&gateway, file, public_key, Duration::from_secs(to.timeout)).await?,
+        None if args.console => through_console(&gateway, public_key).await?,
+        None => by_any_flow(&gateway, public_key).await?,
     };
 
     let credential = request.complete(certificate);
     login.endpoints = endpoints;
+    login.user.clone_from(&user);
     let mut context = Context::default();
     context.connect = if to.typed.connect { to.connect.clone() } else { nodes };
 
     let mut name = String::new();
+    let mut is_current = true;
     Contexts::update(|all| {
+        // Another login may have made the context meanwhile.
+        let known = plan(all, named, &args)?.0.filter(|_| args.url.is_some()).or(known);
         name = known.unwrap_or_else(|| unused_name(all, &cluster));
+        job_login::check_unused(all, &name, &login)?;
+        if let Some(Err(failure)) = all.current().map(|current| job_login::check_unused(all, current, &login)) {
+            named.ok_or(failure)?;
+            is_current = false;
+        }
+
         context.credential = Some(login.store(&name, &credential)?);
         all.insert(&name, context.clone())?;
-        Ok::<_, Failure>(all.set_current(Some(&name))?)
+        if is_current {
+            all.set_current(Some(&name))?;
+        }
+        Ok::<_, Failure>(())
     })?;
 
+    if let Some(path) = context.credential.as_ref().filter(|_| login.token_file.is_some() && !args.foreground) {
+        job_login::renew_in_background(&name, path)?;
+    }
+
     let until = human::time(Timestamp { secs: credential.until, nanos: 0 });
+    let renewal = if login.token_file.is_some() { ", which is renewed" } else { "" };
+    let usage = if is_current { format!("the current context is {name}") } else { format!("set WEFT_CONTEXT={name}") };
     output::done(
         args.json,
         json!({
@@ -56,13 +84,16 @@ pub(crate) async fn login(to: &ConnectArgs, args: LoginArgs) -> Result<(), Failu
             "credential": context.credential,
             "expires_at": credential.until,
         }),
-        format!("signed in as {user} until {until}; the current context is {name}"),
+        format!("signed in as {user} until {until}{renewal}; {usage}"),
     )?;
 
-    if Selection::from_env_or(None, false) != Selection::Current || std::env::var_os("WEFT_CREDENTIAL").is_some() {
+    let is_selected =
+        [Selection::Current, Selection::Named(name.clone())].contains(&Selection::from_env_or(None, false));
+    if !is_selected || std::env::var_os("WEFT_CREDENTIAL").is_some() {
         output::note("WEFT_CONTEXT, WEFT_CONNECT or WEFT_CREDENTIAL is set, and takes precedence: unset it");
     }
-    check_reachable(to, &context).await
+    check_reachable(to, &context).await?;
+    if args.foreground { job_login::renew(&name, true).await } else { Ok(()) }
 }
 
 /// Prefers the device flow, in which the person copies nothing.
@@ -156,8 +187,17 @@ fn plan(contexts: &Contexts, named: Option<&str>, args: &LoginArgs) -> Result<(O
     }
 
     let given = args.ca_cert.as_ref().map(std::path::absolute).transpose().doing("find the CA certificate")?;
-    let ca_cert = given.or_else(|| former.filter(|former| former.url == url)?.ca_cert);
-    Ok((name, Login { url, ca_cert, endpoints: Default::default() }))
+    let former = former.filter(|former| former.url == url);
+    let ca_cert = given.or_else(|| former.as_ref()?.ca_cert.clone());
+
+    let given = args.token_file.as_ref().map(std::path::absolute).transpose().doing("find the token")?;
+    if given.as_ref().is_some_and(|path| path.metadata().is_ok_and(|about| !about.is_file())) {
+        return Err(Failure::usage("--token-file must be a regular file, which each renewal reads again"));
+    }
+    // A bare `weft login` repeats the last one.
+    let token_file = given.or_else(|| former.filter(|_| args.url.is_none() && !args.console)?.token_file);
+    let is_p256 = weft_client::KeyType::from(args.key_type) == weft_client::KeyType::P256;
+    Ok((name, Login { url, ca_cert, endpoints: Default::default(), user: String::new(), token_file, is_p256 }))
 }
 
 fn unused_name(contexts: &Contexts, cluster: &str) -> String {

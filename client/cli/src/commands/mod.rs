@@ -2,6 +2,7 @@
 
 mod backup;
 mod bench;
+mod bindings;
 mod cat;
 mod clone;
 mod cluster;
@@ -10,10 +11,13 @@ mod context;
 mod cp;
 mod du;
 mod enrol;
+mod existing;
 mod fsck;
 pub(crate) mod gateway;
+mod gateway_credential;
 mod get;
 mod governance;
+mod job_login;
 mod key;
 mod lazy;
 mod login;
@@ -30,6 +34,7 @@ mod recover;
 mod release;
 mod replication;
 mod rm;
+mod secret;
 mod session;
 mod share;
 mod site;
@@ -46,6 +51,7 @@ mod table;
 mod tier;
 mod tier_wait;
 mod ui;
+mod unattended;
 mod undo;
 mod upgrade;
 mod usage;
@@ -59,7 +65,9 @@ use weft_dataops::release::Kind;
 use weft_node::settings::Role;
 
 use self::governance::{access, catalog, connected, policy, tenant};
-use crate::args::{Cli, Command, EnvCommand, ModelCommand, NodeArgs, ReportCommand, SiteCommand, WithJson};
+use crate::args::{
+    Cli, Command, ConnectArgs, EnvCommand, ModelCommand, NodeArgs, ReportCommand, SiteCommand, WithJson,
+};
 use crate::connect::apply_context;
 use crate::dev;
 use crate::failure::Failure;
@@ -96,7 +104,17 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
     if cli.command.uses_context() {
         apply_context(&mut connect)?;
     }
-    match cli.command {
+
+    let wanted = cli.if_not_exists.then(|| existing::Wanted::of(&cli.command)).transpose()?;
+    let command = Box::pin(dispatch(connect.clone(), cli.command));
+    match wanted {
+        Some(wanted) => wanted.unless_exists(&connect, command).await,
+        None => command.await,
+    }
+}
+
+async fn dispatch(connect: ConnectArgs, command: Command) -> Result<(), Failure> {
+    match command {
         Command::Dev(args) => dev::run(args).await,
         Command::Context(WithJson { command, json }) => context::run(&connect, command, json),
         Command::Login(args) => until_interrupted(login::login(&connect, args)).await,

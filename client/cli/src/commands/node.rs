@@ -3,8 +3,10 @@
 use std::future::pending;
 
 use tokio::io::AsyncReadExt;
+use tokio::task::JoinSet;
 use weft_node::settings::Settings;
 
+use super::unattended::Unattended;
 use crate::args::NodeArgs;
 use crate::failure::Failure;
 use crate::interrupt::Interrupts;
@@ -17,14 +19,27 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Failure> {
         return output::bytes(settings.documented_toml().as_bytes());
     }
 
+    let unattended = Unattended::read(&args.unattended)?;
+    let start = async {
+        if let Some(unattended) = &unattended {
+            unattended.become_member(&settings).await?;
+        }
+        local_node::start(settings.clone()).await
+    };
+
     // Install the handlers first, so that a node can be stopped while it starts.
     let mut interrupts = Interrupts::take()?;
     let started = tokio::select! {
         biased;
         () = interrupts.next() => return Ok(()),
         () = stdin_closed(args.end_with_stdin) => return Ok(()),
-        started = local_node::start(settings) => started?,
+        started = start => started?,
     };
+
+    let mut background = JoinSet::new();
+    if let Some(unattended) = unattended {
+        background.spawn(unattended.add_secrets(settings.data.clone(), started.addr().into()));
+    }
 
     let ended = tokio::select! {
         biased;
@@ -41,11 +56,11 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Failure> {
     }
 }
 
-/// The settings from `--config`, or the defaults, adjusted for `--role`.
+/// The settings from `--config` and the variables, adjusted for `--role`.
 pub(crate) fn settings(args: &NodeArgs) -> Result<Settings, Failure> {
-    let settings = match &args.config {
-        Some(config) => local_node::load(config)?,
-        None => Settings::default(),
+    let settings = match args.print_config {
+        true => local_node::settings_or_defaults(args.config.as_deref())?,
+        false => local_node::settings(args.config.as_deref())?,
     };
     Ok(match args.role {
         Some(role) => settings.for_role(role),

@@ -74,7 +74,7 @@ impl GroupJson {
 
 /// Shows what a recovery from quorum loss would lose, and records the decision for the node's next start.
 pub(super) async fn accept_loss(args: AcceptLossArgs, json: bool) -> Result<(), Failure> {
-    let settings = local_node::load(&args.config)?;
+    let settings = local_node::settings(args.config.as_deref())?;
     let (parts, _lock) = local_node::parts(&settings)?;
     let failed = |error: QuorumLossError| {
         Failure::new(format!("recover from quorum loss with {}: {error}", settings.data.display()))
@@ -89,10 +89,18 @@ pub(super) async fn accept_loss(args: AcceptLossArgs, json: bool) -> Result<(), 
         if json { output::note(line) } else { output::line(line)? }
     }
 
+    let are_all_known = !lost.is_empty() && loss.unaccounted().is_empty();
+    if are_all_known && outlooks.contains(&(GroupId::SYSTEM, Outlook::Unavailable)) && !args.dry_run {
+        return Err(Failure::new(
+            "no surviving node has the cluster map's records, so there is nothing to continue from",
+        )
+        .hint("create a new cluster in empty data directories, and restore a backup"));
+    }
+
     let name = loss.identity().site_name.clone();
     let node = loss.identity().node;
     let is_needed = outlooks.iter().any(|(_, outlook)| *outlook != Outlook::HasQuorum);
-    let start = format!("weft node --config {}", args.config.display());
+    let start = format!("weft node{}", super::cluster::config_option(args.config.as_deref()));
     let said = match (args.dry_run, is_needed) {
         (true, _) => "this was a dry run: nothing was changed".into(),
         (false, false) => {
@@ -184,7 +192,7 @@ pub(super) async fn skip_numbers(to: &ConnectArgs, json: bool) -> Result<(), Fai
 /// Makes an administrator's credential from a metadata node's data directory.
 pub(super) async fn recover_admin(
     to: &ConnectArgs,
-    config: &Path,
+    config: Option<&Path>,
     name: &str,
     out: Option<PathBuf>,
     json: bool,
@@ -197,7 +205,7 @@ pub(super) async fn recover_admin(
     }
 
     let credential =
-        local_node::recover_admin(&local_node::load(config)?, name, Duration::from_secs(to.timeout)).await?;
+        local_node::recover_admin(&local_node::settings(config)?, name, Duration::from_secs(to.timeout)).await?;
 
     // The file may belong to another cluster.
     let kept = path.symlink_metadata().is_ok().then(|| unused_name(&path));

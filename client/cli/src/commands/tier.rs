@@ -237,7 +237,7 @@ fn absolute_url(url: &str) -> Result<String, Failure> {
     Store::directory_of(url.trim()).map_or_else(|| Ok(url.trim().into()), absolute)
 }
 
-fn find<'a>(directory: &'a Directory, name: &str) -> Result<&'a Tier, Failure> {
+pub(super) fn find<'a>(directory: &'a Directory, name: &str) -> Result<&'a Tier, Failure> {
     let unknown =
         || Failure::new(format!("there is no tier {name}")).hint("see `weft tier list` and `weft tier create`");
     directory.live_tiers().find(|tier| tier.name == name).ok_or_else(unknown)

@@ -1,6 +1,6 @@
 //! `weft user add|set|renew|list|revoke|readmit|whoami`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use serde_json::json;
@@ -17,6 +17,8 @@ use crate::connect::{close, connect, credential};
 use crate::failure::{Doing, Failure};
 use crate::table::{Align, Table};
 use crate::{human, output};
+
+const STDOUT: &str = "-";
 
 /// JSON output for a user.
 #[derive(Serialize)]
@@ -98,6 +100,9 @@ pub(crate) async fn run(to: &ConnectArgs, command: UserCommand, json: bool) -> R
         UserCommand::Renew { name, days, key_type, out, replace } => {
             renew(to, &name, days, key_type.into(), out, replace, json).await
         }
+        UserCommand::Bind(args) => super::bindings::bind(to, &args, json).await,
+        UserCommand::Unbind(args) => super::bindings::unbind(to, &args, json).await,
+        UserCommand::Bindings => super::bindings::list(to, json).await,
         UserCommand::List => list(to, json).await,
         UserCommand::Revoke { name } => revoke(to, &name, json).await,
         UserCommand::Readmit { name } => readmit(to, &name, json).await,
@@ -128,9 +133,9 @@ async fn add(
     out: Option<PathBuf>,
     json: bool,
 ) -> Result<(), Failure> {
-    let path = out.unwrap_or_else(|| PathBuf::from(format!("{}.credential", new.name)));
+    let path = destination(out, &new.name, json)?;
     // Check before creating the user: a credential that cannot be written is lost.
-    if path.symlink_metadata().is_ok() {
+    if path != Path::new(STDOUT) && path.symlink_metadata().is_ok() {
         return Err(Failure::new(format!("{} already exists", path.display())).hint("choose another file with --out"));
     }
 
@@ -146,9 +151,14 @@ async fn add(
         Kind::Service { group } => client.add_service_user(&name, group, new.tenant, new.days, key).await,
     };
     let (user, credential) = added.doing(format!("create user {name}"))?;
+    if path == Path::new(STDOUT) {
+        output::bytes(credential.print().as_bytes()).map_err(Failure::partial)?;
+        output::note(format!("created user {name}"));
+        return close(&client).await;
+    }
     if let Err(error) = credential.store(&path) {
         let lost = Failure::new(format!("user {name} was created, but its credential could not be saved: {error}"));
-        return Err(lost.hint(format!("issue another: weft user renew {name} --out FILE")));
+        return Err(lost.hint(format!("issue another: weft user renew {name} --out FILE")).partial());
     }
 
     if json {
@@ -158,12 +168,26 @@ async fn add(
         if let Kind::Service { group } = &kind {
             output::note(format!("the members of {group} manage it; `weft key create --user {name}` gives it a key"));
         } else if let Some(uid) = user.principal.own_uid() {
-            output::note(format!("the user has uid {uid}: root is mapped to it, and other uids (--uids) are rejected"));
+            output::note(format!("the user has uid {uid}: the local user of each process is mapped to it"));
         } else if user.principal.uids.0.is_empty() {
             output::note("the user has no uids (--uids): root is mapped to `nobody`, and other uids are rejected");
         }
     }
     close(&client).await
+}
+
+fn destination(out: Option<PathBuf>, name: &str, json: bool) -> Result<PathBuf, Failure> {
+    match out {
+        Some(path) if json && path == Path::new(STDOUT) => {
+            Err(Failure::usage("--out - and --json both need the output"))
+        }
+        out => Ok(out.unwrap_or_else(|| format!("{name}.credential").into())),
+    }
+}
+
+/// Whether the caller manages a user of this name that is not revoked.
+pub(super) async fn exists(client: &Client, name: &str) -> weft_client::Result<bool> {
+    Ok(Box::pin(managed_users(client)).await?.iter().any(|user| user.name == name && !user.revoked))
 }
 
 /// Refuses a user who would get rights that were meant for a revoked one of the same name.
@@ -266,7 +290,7 @@ async fn renew(
     replace: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    let path = out.unwrap_or_else(|| PathBuf::from(format!("{name}.credential")));
+    let path = destination(out, name, json)?;
     let client = connect(to).await?;
     let doing = format!("renew user {name}");
     let renewed = match own_service(&client, name).await.doing(&doing)? {
@@ -274,6 +298,10 @@ async fn renew(
         None => client.renew_user_with_key(name, days, key).await,
     };
     let (_, credential) = renewed.doing(&doing)?;
+    if path == Path::new(STDOUT) {
+        output::bytes(credential.print().as_bytes())?;
+        return close(&client).await;
+    }
 
     let stored = if replace { credential.replace(&path) } else { credential.store(&path) };
     stored.map_err(|error| {

@@ -103,7 +103,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: VolumeCommand, json: bool) ->
 }
 
 /// The junction path of a new volume, if it gets one.
-fn junction(name: &str, at: Option<ClusterPath>, no_junction: bool) -> Result<Option<ClusterPath>, Failure> {
+pub(super) fn junction(name: &str, at: Option<ClusterPath>, no_junction: bool) -> Result<Option<ClusterPath>, Failure> {
     match (no_junction, at) {
         (true, _) => Ok(None),
         (false, Some(at)) => Ok(Some(at)),

@@ -38,7 +38,13 @@ impl Children {
         let log = File::options().create(true).append(true).open(place.log());
         let log = log.doing(format!("open {}", place.log().display()))?;
 
-        let mut process = Command::new(std::env::current_exe().doing(&doing)?)
+        let mut command = Command::new(std::env::current_exe().doing(&doing)?);
+        // They are meant for another node.
+        for (name, _) in crate::local_node::variables() {
+            command.env_remove(name);
+        }
+
+        let mut process = command
             .arg("node")
             .arg("--config")
             .arg(place.config())

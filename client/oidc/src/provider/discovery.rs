@@ -1,35 +1,23 @@
-//! The provider's endpoints and signing keys, cached, and fetched at a limited rate.
+//! The provider's endpoints and signing keys.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use openidconnect::IssuerUrl;
 use openidconnect::core::CoreJsonWebKeySet;
 use openidconnect::url::Url;
 use serde::Deserialize;
-use tokio::sync::Mutex;
-use tokio::time::Instant;
 
+use crate::cached::{Age, Cached};
 use crate::error::{Error, Result, quoted};
 use crate::http::{Http, parse_url};
 
-/// How long a key that the provider has withdrawn can stay in use.
-const MAX_AGE: Duration = Duration::from_secs(300);
-/// The least time between two fetches, whether they succeed or not.
-const MIN_INTERVAL: Duration = Duration::from_secs(2);
-const SUFFIX: &str = "/.well-known/openid-configuration";
+pub(crate) const SUFFIX: &str = "/.well-known/openid-configuration";
 
 pub(super) struct Discovery {
     /// Without a final slash.
     issuer: String,
     host: String,
-    last: Mutex<Option<Fetch>>,
-}
-
-struct Fetch {
-    began: Instant,
-    ended: Instant,
-    result: Result<Arc<Discovered>>,
+    last: Cached<Discovered>,
 }
 
 pub(super) struct Discovered {
@@ -59,11 +47,9 @@ struct Metadata {
 impl Discovery {
     /// People also give the URL of the description itself.
     pub(super) fn new(issuer: &Url) -> Discovery {
-        Discovery {
-            issuer: issuer.as_str().trim_end_matches('/').trim_end_matches(SUFFIX).into(),
-            host: issuer.host_str().unwrap_or_default().into(),
-            last: Mutex::default(),
-        }
+        let host = issuer.host_str().unwrap_or_default().into();
+        let issuer = issuer.as_str().trim_end_matches('/').trim_end_matches(SUFFIX).to_string();
+        Discovery { last: Cached::new(issuer.clone()), issuer, host }
     }
 
     pub(super) fn host(&self) -> String {
@@ -71,37 +57,17 @@ impl Discovery {
     }
 
     pub(super) async fn get(&self, http: &Http) -> Result<Arc<Discovered>> {
-        let max_age = |last: &Fetch| if last.result.is_ok() { MAX_AGE } else { MIN_INTERVAL };
-        self.fetch_unless(http, |last| last.ended.elapsed() < max_age(last)).await
+        self.last.get(Age::Usual, self.fetch(http)).await
     }
 
     /// A result from the last seconds.
     pub(super) async fn get_fresh(&self, http: &Http) -> Result<Arc<Discovered>> {
-        self.fetch_unless(http, |last| last.ended.elapsed() < MIN_INTERVAL).await
+        self.last.get(Age::Fresh, self.fetch(http)).await
     }
 
     /// A result that was fetched after this call. Concurrent callers share one.
     pub(super) async fn get_newer(&self, http: &Http) -> Result<Arc<Discovered>> {
-        let asked = Instant::now();
-        self.fetch_unless(http, |last| last.began >= asked).await
-    }
-
-    async fn fetch_unless(&self, http: &Http, will_do: impl Fn(&Fetch) -> bool) -> Result<Arc<Discovered>> {
-        let mut last = self.last.lock().await;
-        match &*last {
-            Some(last) if will_do(last) => return last.result.clone(),
-            Some(last) => tokio::time::sleep_until(last.ended + MIN_INTERVAL).await,
-            None => {}
-        }
-
-        // A caller that gives up counts against the rate too.
-        let began = Instant::now();
-        let why = "the last request for it was interrupted: try again".into();
-        *last = Some(Fetch { began, ended: began, result: Err(Error::Unavailable { url: self.issuer.clone(), why }) });
-
-        let result = self.fetch(http).await.map(Arc::new);
-        *last = Some(Fetch { began, ended: Instant::now(), result: result.clone() });
-        result
+        self.last.get(Age::Newer, self.fetch(http)).await
     }
 
     async fn fetch(&self, http: &Http) -> Result<Discovered> {

@@ -26,8 +26,8 @@ pub fn need(path: &str) -> Need {
         _ => {}
     }
     match path.strip_prefix("/weft.v1.").unwrap_or_default() {
-        // They carry their own proof: a join token, or a signature with an expired certificate's key.
-        "Site/Join" | "Upkeep/Reinstate" | "Upkeep/RenewExpired" => Need::Nothing,
+        // They carry their own proof: a join token, a cluster secret, or a signature with an expired certificate's key.
+        "Site/Join" | "Upkeep/Reinstate" | "Upkeep/RedeemSecret" | "Upkeep/RenewExpired" => Need::Nothing,
         "Cluster/GetMap" | "Site/Map" | "Site/ClientIds" | "Site/NodeStatus" | "Site/Whoami" => Need::User,
         "Site/Keys" | "Site/Govern" | "Meta/Guard" | "Upkeep/Numbering" => Need::User,
         "Site/CreateVolume" | "Site/DeleteVolume" | "Site/PromoteVolume" | "Meta/Limit" => Need::TenantAdmin,

@@ -90,11 +90,13 @@ use crate::record::{ChunkRef, Head, HeldLeases, Holder, Lease, Locks, Nameless, 
 use crate::refusal::Refusal;
 use crate::site::access_keys::{AccessKey, KeyCommand};
 use crate::site::accounts::{Account, SignIn};
+use crate::site::job_bindings::{JobBinding, JobIdentity};
 use crate::site::key_terms::KeyTerms;
 use crate::site::numbers::NumberSkip;
 use crate::site::peers::{PeerCommand, PeerSite};
 use crate::site::promotion::{Promotion, PromotionCommand, PromotionStage, SlotSwap};
 use crate::site::records::SiteHead;
+use crate::site::secrets::{ClusterSecret, Purpose};
 use crate::site::trash::{Deleted, TrashCommand};
 use crate::site::trust::{
     Authority, ChunkKey, Secret, Token, TrustCommand, TrustConfig, TrustOutcome, TrustRecord, User,
@@ -189,6 +191,7 @@ fn formats() -> Vec<Format> {
         FoundVersion Tombstone VersionPath CopySearch RunCopies TableSearch TablePage TableLink
         Lift LiftAsk LiftRequest Product
         Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent SnapshotHold
+        ClusterSecret JobBinding JobIdentity Purpose
         Claim Handover Lineage Marks Role Stance Takeover SlotSwap
         Doubts GovernedClone Governing Inherited ReservedGids Restriction RestrictionSummary
     }
@@ -247,7 +250,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         restored_original(space, Birth { ino, time: Timestamp { secs: 7, nanos: 8 } })
         last_ended(space) unshared_copies(space, Birth { ino, time: Timestamp { secs: 7, nanos: 8 } })
         site_removed() site_key_terms(7) site_account(tenant, "issuer", "subject") unneeded(space, chunk)
-        site_secret_holders(user)
+        site_secret_holders(user) site_job_binding(7) site_secret(7)
         fence(volume) site_promotion(volume) site_slot_swap(space, 7) snapshot_hold(volume, epoch, &[7])
         site_replaced(volume) site_saved_entry(volume, ino) site_group_gid(7) site_reserved_gids()
         name_backfill() directory_name(volume, ino, epoch, Ino(7), &name)

@@ -21,7 +21,7 @@ use crate::namespace::records;
 use crate::namespace::restrictions::{self, Restriction};
 use crate::site::accounts::{self, Account};
 use crate::site::trust::{self, User};
-use crate::site::{access_keys, key_terms};
+use crate::site::{access_keys, job_bindings, key_terms};
 use crate::view::{Overlay, View, ViewError};
 use crate::{codec, governance, keys};
 
@@ -157,6 +157,12 @@ impl LaterState {
                 out.remove(keys::site_key_terms(key.id));
             }
         }
+
+        for binding in job_bindings::all(out)? {
+            if job_bindings::find(&self.0, &binding.identity)?.is_none_or(|later| later.user != binding.user) {
+                out.remove(keys::site_job_binding(binding.identity.id()));
+            }
+        }
         Ok(())
     }
 
@@ -239,6 +245,7 @@ pub fn amending_keys(space: SpaceId) -> Vec<Range<Bytes>> {
         keys::site_strict_policies(),
         keys::site_user(FIRST_ADMIN),
         keys::site_access_key(0),
+        keys::site_job_binding(0),
         keys::site_account(TenantId(0), "", ""),
         keys::site_request(0),
         keys::site_erasure(0, 0, 0),

@@ -56,7 +56,7 @@ fn site_class(table: u8) -> Option<Class> {
         // The spaces that have a group to themselves.
         19 => Some(Class::Cluster),
         // The revocation list, users, access keys with their terms, and accounts.
-        80 | 81 | 83..=85 => Some(Class::Cluster),
+        80 | 81 | 83..=86 => Some(Class::Cluster),
         // The holders of service users' secrets.
         182 | 183 => Some(Class::Cluster),
         // Governance: rules, requests, the audit trail, the catalog, releases, proposals and erasures.
@@ -83,8 +83,8 @@ fn site_class(table: u8) -> Option<Class> {
         20 => Some(Class::Local),
         // Unfinished promotions, which hold versions of this cluster's map.
         130 => Some(Class::Local),
-        // Join tokens, deferred audit events, and other sites.
-        82 | 171 | 200..=203 => Some(Class::Local),
+        // Join tokens, cluster secrets, deferred audit events, and other sites.
+        82 | 87 | 171 | 200..=203 => Some(Class::Local),
         _ => None,
     }
 }

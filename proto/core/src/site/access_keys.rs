@@ -4,6 +4,7 @@
 //! expired.
 
 use super::apply::invalid;
+use super::job_bindings::{self, JobBinding};
 use super::key_terms::{self, KeyTerms};
 use super::records::{get, table};
 use super::trust::{Secret, User};
@@ -50,6 +51,10 @@ pub enum KeyCommand {
     Issue { key: AccessKey, terms: KeyTerms },
     /// Notes that a key is in use. Needs feature level 10.
     NoteUse { id: u64 },
+    /// Lets a job's tokens stand for a service user. Needs feature level 12.
+    Bind(JobBinding),
+    /// Removes a binding with its keys, if it exists. Needs feature level 12.
+    Unbind { id: u64 },
 }
 
 /// The key with this id.
@@ -83,8 +88,12 @@ pub fn may_manage(caller: &Principal, owner: &Principal) -> bool {
 
 /// Whether `caller` may read the secrets of `owner` and act as that user. A tenant's gateway may for that tenant.
 pub fn may_assume(caller: &Principal, owner: &Principal) -> bool {
-    let is_gateway = caller.roles.iter().any(|role| role == GATEWAY);
-    may_manage(caller, owner) || is_gateway && (caller.tenant.0 == 0 || caller.tenant == owner.tenant)
+    may_manage(caller, owner) || is_gateway(caller) && (caller.tenant.0 == 0 || caller.tenant == owner.tenant)
+}
+
+/// Whether a user has the role [`GATEWAY`].
+pub fn is_gateway(user: &Principal) -> bool {
+    user.roles.iter().any(|role| role == GATEWAY)
 }
 
 pub(super) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &KeyCommand) -> Result<(), Fail> {
@@ -99,6 +108,8 @@ pub(super) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &KeyCommand)
         }
         KeyCommand::Issue { key, terms } => key_terms::issue(out, now, key, terms),
         KeyCommand::NoteUse { id } => key_terms::note_use(out, now, *id),
+        KeyCommand::Bind(binding) => job_bindings::bind(out, binding),
+        KeyCommand::Unbind { id } => job_bindings::unbind(out, *id),
         KeyCommand::Revoke { id } => {
             out.remove(keys::site_access_key(*id));
             key_terms::forget(out, *id)

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::access_keys::{self, AccessKey, MAX_KEYS_PER_USER};
+use super::job_bindings;
 use super::records::{get, table};
 use crate::level::FeatureLevel;
 use crate::machine::has_level;
@@ -37,7 +38,7 @@ pub struct KeyTerms {
     pub last_used: Option<i64>,
     /// Whether it is a session of the console.
     pub is_session: bool,
-    /// The key that opened this session, or that opened the session in which this key was made.
+    /// The key or the binding that opened this session, or that opened the session in which this key was made.
     pub parent: Option<u64>,
 }
 
@@ -66,12 +67,13 @@ pub fn of(view: &dyn View, id: u64) -> Result<KeyTerms, ViewError> {
     Ok(get(view, &keys::site_key_terms(id))?.unwrap_or_else(|| KeyTerms::new(id)))
 }
 
-/// Whether the key that this one was obtained with is gone.
+/// Whether the key or the job's binding that this key was obtained with is gone.
 ///
 /// # Errors
 /// As [`of`].
 pub fn is_orphan(view: &dyn View, terms: &KeyTerms) -> Result<bool, ViewError> {
-    terms.parent.map_or(Ok(false), |parent| Ok(access_keys::key(view, parent)?.is_none()))
+    let Some(parent) = terms.parent else { return Ok(false) };
+    Ok(access_keys::key(view, parent)?.is_none() && job_bindings::by_id(view, parent)?.is_none())
 }
 
 pub(super) fn all(view: &dyn View) -> Result<Vec<KeyTerms>, ViewError> {

@@ -11,6 +11,7 @@ use zeroize::Zeroizing;
 use super::accounts::{self, Account};
 use super::apply::invalid;
 use super::records::{get, table};
+use super::secrets::{self, ClusterSecret};
 use crate::access::capability::LIFETIME_S;
 use crate::access::principal::Principal;
 use crate::codec;
@@ -197,6 +198,13 @@ pub enum TrustCommand {
     AddAuthority(Authority),
     /// Stops trusting all CAs but the newest. Returns `Done`.
     DropAuthorities,
+    /// Adds a cluster secret, unless it is there. Needs feature level 12. Returns `Done`.
+    AddSecret(ClusterSecret),
+    /// Revokes a cluster secret. Needs feature level 12. Returns `Done`.
+    RevokeSecret {
+        /// The secret's id.
+        id: u64,
+    },
 }
 
 /// The result of a [`TrustCommand`].
@@ -349,6 +357,8 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &TrustComman
         TrustCommand::RevokeUser { name } => revoke_user(out, &mut record, now, name)?,
         TrustCommand::AddToken(token) => add_token(out, now, token)?,
         TrustCommand::UseToken { id, hash, incarnation } => use_token(out, now, *id, hash, *incarnation)?,
+        TrustCommand::AddSecret(secret) => secrets::add(out, secret).map(|()| TrustOutcome::Done)?,
+        TrustCommand::RevokeSecret { id } => secrets::revoke(out, *id).map(|()| TrustOutcome::Done)?,
         TrustCommand::AddKey { secret } => {
             add_key(&mut record, secret, now)?;
             TrustOutcome::Done

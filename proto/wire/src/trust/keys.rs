@@ -127,8 +127,20 @@ impl Trust {
     /// # Errors
     /// TLS cannot be set up.
     pub fn joining(authority: Fingerprint, now: Now) -> Result<Trust, VerifyError> {
+        Trust::anonymous(Roots::Named(authority), now)
+    }
+
+    /// Creates a configuration that accepts the nodes of any cluster. Nothing secret may be sent with it, and a reply
+    /// must carry its own proof.
+    ///
+    /// # Errors
+    /// TLS cannot be set up.
+    pub fn unverified(now: Now) -> Result<Trust, VerifyError> {
+        Trust::anonymous(Roots::Offered, now)
+    }
+
+    fn anonymous(roots: Roots, now: Now) -> Result<Trust, VerifyError> {
         let now = Clock(now);
-        let roots = Roots::Named(authority);
         let client = client(&roots, None, None, &now)?;
         let state = State { client: Arc::new(client), server: None, roots, site: None, own: None, until: None };
         Ok(Trust { now, state: Arc::new(RwLock::new(Arc::new(state))), revoked: Arc::default(), stock: Arc::default() })

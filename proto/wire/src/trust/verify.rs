@@ -160,6 +160,8 @@ pub(super) enum Roots {
     These(Vec<CertificateDer<'static>>),
     /// The CA certificate with this fingerprint, which the peer must include in its chain.
     Named(Fingerprint),
+    /// Any CA certificate in the peer's chain, which authenticates nothing.
+    Offered,
 }
 
 /// Verifies a chain, and returns the name in it. The first certificate is the peer's own.
@@ -177,13 +179,10 @@ pub(super) fn verify_chain(
     let certificate = webpki::EndEntityCert::try_from(own).map_err(|error| VerifyError::Garbled(error.to_string()))?;
     // The name is still unverified; until then it is used only in error messages.
     let name = certificate.valid_uri_names().find_map(|uri| uri.parse::<Name>().ok());
-    let named = match roots {
-        Roots::These(_) => None,
-        Roots::Named(fingerprint) => others.iter().find(|other| Fingerprint::of(other) == *fingerprint),
-    };
-    let trusted = match roots {
-        Roots::These(roots) => roots.iter().collect::<Vec<_>>(),
-        Roots::Named(_) => named.into_iter().collect(),
+    let trusted: Vec<_> = match roots {
+        Roots::These(roots) => roots.iter().collect(),
+        Roots::Named(fingerprint) => others.iter().filter(|other| Fingerprint::of(other) == *fingerprint).collect(),
+        Roots::Offered => others.iter().collect(),
     };
     let anchors = trusted
         .into_iter()

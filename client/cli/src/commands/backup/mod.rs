@@ -104,6 +104,18 @@ async fn open(at: &RepositoryArgs) -> Result<Repository, Failure> {
     open.await.doing("open the repository")
 }
 
+/// Whether the repository is there. With another key that is an error.
+pub(super) async fn exists(at: &RepositoryArgs) -> Result<bool, Failure> {
+    let doing = "look for the repository";
+    check_places(at)?;
+    let store = Store::create(&at.location, at.instance_credentials).doing(doing)?;
+    match Repository::check_absent(&store).await {
+        Ok(()) => Ok(false),
+        Err(Error::Invalid(_)) => open(at).await.map(|_| true),
+        Err(error) => Err(error).doing(doing),
+    }
+}
+
 async fn init(at: &RepositoryArgs, json: bool) -> Result<(), Failure> {
     let doing = "make the repository";
     check_places(at)?;

@@ -131,9 +131,11 @@ async fn set(
     let coverage = Box::pin(strict::set(fs, &name, create, update, strict, orphans)).await.doing(doing)?;
 
     // A volume that is down fails both, and the coverage says more.
-    let result = find(fs, &name).await.map_err(|failure| coverage.check().doing(COVERING).err().unwrap_or(failure))?;
+    let result = find(fs, &name).await.map_err(|failure| coverage.check().doing(COVERING).err().unwrap_or(failure));
+    let result = result.map_err(Failure::partial)?;
     let text = describe(&result);
-    WithCoverage { result, coverage: (strict == Some(true)).then_some(coverage) }.print(json, text, "now inherits")
+    let shown = WithCoverage { result, coverage: (strict == Some(true)).then_some(coverage) };
+    shown.print(json, text, "now inherits").map_err(Failure::partial)
 }
 
 async fn try_change(

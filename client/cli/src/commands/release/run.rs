@@ -2,10 +2,13 @@
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde_json::json;
+use tokio::time::timeout;
+use weft_client::CredentialFile;
 use weft_client::inheritance::Inherited;
 use weft_dataops::env::Environment;
 use weft_dataops::release::{Kind, Reference, Releases};
@@ -18,6 +21,8 @@ use crate::connect::{self, close, connect_fs, connect_lasting, open_feed};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::{Interrupts, until_interrupted};
 use crate::output;
+
+const CREDENTIAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Replaces this process, so that signals and the exit code are the command's own.
 pub(crate) async fn env_run(to: &ConnectArgs, env: &Reference, command: &[OsString]) -> Result<(), Failure> {
@@ -53,6 +58,7 @@ pub(crate) async fn serve(to: &ConnectArgs, args: ServeArgs, json: bool) -> Resu
 
     let is_tls = settings.tls.is_some();
     let listener = gateway::listen(&listen, is_tls || tls.allow_plaintext || !args.require_key).await?;
+    let credential = connect::credential(to)?;
     let models = Releases::new(until_interrupted(connect_lasting(to)).await?, Kind::Model);
     if let Some(topic) = &args.log_topic {
         settings.log = Some(Box::new(TopicLog(until_interrupted(open_feed(to, &args.streams, topic)).await?)));
@@ -65,7 +71,14 @@ pub(crate) async fn serve(to: &ConnectArgs, args: ServeArgs, json: bool) -> Resu
         let _ = std::io::Write::write_all(&mut std::io::stdout(), format!("{line}\n").as_bytes());
     };
 
-    serve::serve_with(&models, &path, listener, &options, settings, &report, interrupts.next()).await.doing("serve")?;
+    // The former user can follow no alias, so the endpoint would keep its version for good.
+    let is_replaced = || credential.as_ref().is_some_and(CredentialFile::has_successor);
+    let stop = async { while timeout(CREDENTIAL_INTERVAL, interrupts.next()).await.is_err() && !is_replaced() {} };
+    serve::serve_with(&models, &path, listener, &options, settings, &report, stop).await.doing("serve")?;
+
+    if is_replaced() {
+        return Err(Failure::new("the credential's user was revoked and added again").hint("restart the endpoint"));
+    }
     until_interrupted(close(models.fs().client())).await
 }
 
