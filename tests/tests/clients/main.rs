@@ -7,3 +7,4 @@ mod kafka;
 mod mlflow;
 mod python;
 mod s3;
+mod unattended;
