@@ -278,6 +278,11 @@ pub(crate) fn parts(settings: &Settings) -> Result<(NodeEnv, DataDirLock), Failu
 mod tests {
     use super::*;
 
+    #[test]
+    fn a_node_needs_a_file_or_a_variable() {
+        assert!(settings(None).unwrap_err().next().unwrap().contains("--config"));
+    }
+
     #[tokio::test]
     async fn joining_a_remote_cluster_requires_tls() {
         let data_dir = tempfile::tempdir().unwrap();

@@ -383,7 +383,8 @@ MLflow's clients need MLFLOW_TRACKING_URI=http://ADDR/mlflow, with the key and i
 and MLFLOW_TRACKING_PASSWORD. The Hub's need HF_ENDPOINT=http://ADDR/hub, HF_TOKEN=KEY:SECRET and HF_HUB_DISABLE_XET=1.
 An Iceberg REST catalog has the URI http://ADDR/iceberg, the token KEY:SECRET, and a bucket as its warehouse.
 
-On each port, /.weft/health, /.weft/live and /.weft/metrics need no key. SIGTERM or Ctrl-C finishes the requests in flight.")]
+On each port, /.weft/health, /.weft/live and /.weft/metrics need no key.
+SIGTERM or Ctrl-C finishes the requests in flight.")]
     Gateway(Box<GatewayArgs>),
     /// Open the web console on this machine, as you. It prints a link with a token
     #[command(
@@ -513,9 +514,9 @@ Examples:
   weft node list                             list the nodes with their labels and usage
   weft node drain 4                          empty node 4, and wait until it is safe to remove
 
-The data directory must belong to a cluster: see `weft cluster init` and `weft cluster join`. Or start all nodes with the
-same command, and the same `peers` and secret. An empty node then joins, and the first of the peers creates the cluster if all
-of them are empty:
+The data directory must belong to a cluster: see `weft cluster init` and `weft cluster join`. Or start all nodes with
+the same command, and the same `peers` and secret. An empty node then joins, and the first of the peers creates the
+cluster if all of them are empty:
   weft node --config node.toml --join-secret-file join.secret --create lab
 
 Variables replace the file's settings, as WEFT_NODE_DATA and WEFT_NODE_LABELS_HOST do `data` and `labels.host`.";
@@ -606,7 +607,6 @@ mod tests {
     fn usage_errors_say_what_is_wrong() {
         let said = |args: &[&str]| parse(args).unwrap_err().to_string();
         assert!(said(&["ls", "data"]).contains("begin with `/`"));
-        assert!(said(&["node"]).contains("--config"));
         assert!(said(&["node", "--config", "a", "drain", "4"]).contains("cannot be used"));
         assert!(said(&["node", "drain", "four"]).contains("four"));
         assert!(said(&["mkdir", "-m", "99", "/a"]).contains("octal"));

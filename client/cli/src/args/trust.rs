@@ -139,8 +139,8 @@ Examples:
   weft user bind trainer --issuer https://token.actions.githubusercontent.com --audience weft \\
       --subject repo:acme/churn:ref:refs/heads/main
 
-The job then runs `weft login URL --token-file FILE`. S3 clients call AssumeRoleWithWebIdentity at the S3 gateway, with the
-role arn:aws:iam::000000000000:role/trainer.")]
+The job then runs `weft login URL --token-file FILE`. S3 clients call AssumeRoleWithWebIdentity at the S3 gateway,
+with the role arn:aws:iam::000000000000:role/trainer.")]
     Bind(BindingArgs),
     /// Remove a job's binding. Its keys end at once, and its credentials within an hour
     Unbind(BindingArgs),
