@@ -33,6 +33,7 @@ pub(super) fn survey_output(home: &Cluster) -> BTreeSet<String> {
     files(&mut survey, &shell);
     mirrors(&mut survey, &shell, &edge_shell);
     users(&mut survey, &shell);
+    unattended(&mut survey, &shell);
     survey.run_all(&shell, &[("node list", ""), ("cluster wait", ""), ("cluster status", ""), ("fsck", "--deep")]);
     survey.metrics(&home.metrics(0).expect("the metrics"));
     survey.metrics(&edge.metrics(0).expect("the metrics"));
@@ -167,6 +168,21 @@ fn failover(survey: &mut Survey, home: &Shell, edge: &Shell) {
     let commands =
         [("site trust export", ""), ("site trust import", "edge.site --as edge"), ("site trust remove", "edge")];
     survey.run_all(home, &commands);
+}
+
+fn unattended(survey: &mut Survey, shell: &Shell) {
+    shell.run("printf %040d 7 >admin.secret; weft user add job --service-of jobs --out - >/dev/null");
+    let binding = "job --issuer https://127.0.0.1:1 --audience weft --subject job";
+    let commands = [
+        ("cluster secret add", "admin admin.secret"),
+        ("cluster secret list", ""),
+        ("cluster secret redeem", "admin.secret --credential redeemed"),
+        ("cluster secret revoke", "$(weft cluster secret list | tail -n 1 | cut -d ' ' -f 1)"),
+        ("user bind", binding),
+        ("user bindings", ""),
+        ("user unbind", binding),
+    ];
+    survey.run_all(shell, &commands);
 }
 
 fn users(survey: &mut Survey, shell: &Shell) {
