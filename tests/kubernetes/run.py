@@ -174,7 +174,11 @@ def check_failures():
 
 
 def check_jobs():
-    admin("printf 'day,sales\\n1,10\\n2,20\\n' > sales.csv; weft dataset publish sales.csv /datasets/sales")
+    admin(
+        r"""printf 'day,sales\n1,10\n2,20\n' > sales.csv
+        weft user add loader --service-of risk --out loader.credential
+        weft dataset publish sales.csv /datasets/sales --credential loader.credential"""
+    )
     kubectl("apply", "-f", PACKAGING / "examples/train.yaml")
     kubectl("create", "job", "backup", "--from=cronjob/weft-backup")
     for job in "train", "backup":
