@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use bytes::Bytes;
+
 use super::place::Policies;
 use super::{Judge, Target, path_of, seen, split};
 use crate::governance::audit::{Ancestry, MAX_TEXT};
@@ -30,7 +32,9 @@ const GENERATION: usize = 16 << 10;
 pub struct PlaceMemory {
     removed: Recent<(VolumeId, Ino), Arc<FormerDir>>,
     /// The entry by which a file was last found outside its parent.
-    links: Recent<(VolumeId, Option<Epoch>, Ino), (Ino, Name)>,
+    pub(super) links: Recent<(VolumeId, Option<Epoch>, Ino), (Ino, Name)>,
+    /// The key at which the last search for such an entry ended.
+    pub(super) searched: Recent<VolumeId, Bytes>,
 }
 
 /// The directories that a mutation may remove.
@@ -89,7 +93,7 @@ impl PlaceMemory {
             query => (None, query),
         };
         let note = |dir: Ino, name: &Name, attr: &Attr| {
-            if attr.kind == Kind::File && attr.parent != dir {
+            if attr.kind != Kind::Directory && attr.parent != dir {
                 self.links.insert((volume, epoch, attr.ino), (dir, name.clone()));
             }
         };
@@ -244,7 +248,7 @@ fn replaced_entry(op: &Op) -> Option<(Ino, &Name)> {
 }
 
 /// A generational cache: the newer map first.
-struct Recent<K, V>(Mutex<[BTreeMap<K, V>; 2]>);
+pub(super) struct Recent<K, V>(Mutex<[BTreeMap<K, V>; 2]>);
 
 impl<K, V> Default for Recent<K, V> {
     fn default() -> Self {
@@ -253,7 +257,7 @@ impl<K, V> Default for Recent<K, V> {
 }
 
 impl<K: Ord, V: Clone> Recent<K, V> {
-    fn insert(&self, key: K, value: V) {
+    pub(super) fn insert(&self, key: K, value: V) {
         let mut maps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if maps[0].len() >= GENERATION {
             maps.swap(0, 1);
@@ -262,7 +266,7 @@ impl<K: Ord, V: Clone> Recent<K, V> {
         maps[0].insert(key, value);
     }
 
-    fn get(&self, key: &K) -> Option<V> {
+    pub(super) fn get(&self, key: &K) -> Option<V> {
         let maps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         maps.iter().find_map(|map| map.get(key)).cloned()
     }

@@ -15,6 +15,7 @@ mod index;
 mod inheritance;
 mod ledger;
 mod lift;
+mod links;
 mod locate;
 mod locks;
 pub mod moved_tables;

@@ -104,6 +104,6 @@ fn chain_of(view: &dyn View, volume: VolumeId, epoch: Option<Epoch>, ino: Ino) -
     Ok(split(find())?.unwrap_or_default())
 }
 
-fn reaches_root(chain: &[(Ino, Inode)]) -> bool {
+pub(super) fn reaches_root(chain: &[(Ino, Inode)]) -> bool {
     chain.last().is_some_and(|(top, _)| *top == Ino::ROOT)
 }

@@ -131,7 +131,7 @@ impl Judge<'_> {
 
     pub(super) fn place_in(&self, volume: VolumeId, epoch: Option<Epoch>, ino: Ino) -> Result<Place, Fail> {
         let layers = seen(self.view, volume, epoch)?;
-        let chain = ancestry(&layers, volume, ino)?;
+        let chain = self.named_ancestry(&layers, volume, epoch, ino)?;
         let target = Target { epoch, ino, name: None };
         let mut restrictions = self.restrictions_of(&chain)?;
         restrictions.extend(self.of_version_file(&layers, volume, &chain)?);
