@@ -295,6 +295,13 @@ def test_a_new_installation_restores_a_backup(release):
     assert release.admin("weft cat /data/file") == "rows\n"
 
 
+def test_the_certificate_is_valid_for_an_address():
+    certificate = render("--set=gateway.hosts={10.0.0.5,weft.example.org}")["Secret", "weft-tls"]["data"]["tls.crt"]
+    text = subprocess.check_output(["openssl", "x509", "-noout", "-text"], input=base64.b64decode(certificate))
+    assert b"IP Address:10.0.0.5" in text and b"DNS:weft.example.org" in text
+    assert render("--set=gateway.hosts=null")
+
+
 @pytest.mark.parametrize(
     "value", ["node.replicas=2", "node.replica=3", "node.settings.data=/x", "backup.restore=latest"]
 )

@@ -37,7 +37,7 @@ gateway:
   serviceType: ClusterIP
   # "[::]" in a cluster without IPv4.
   listen: 0.0.0.0
-  # Further names by which people reach it, for the certificate and the console.
+  # Further names or IPv4 addresses by which people reach it, for the certificate and the console.
   hosts: []
   # A Secret of type kubernetes.io/tls. Default: the chart makes one, with a CA of its own.
   tlsSecret: ""

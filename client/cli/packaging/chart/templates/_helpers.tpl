@@ -24,7 +24,7 @@ app.kubernetes.io/instance: {{ include "weft.name" . }}
 {{- $service := printf "%s-gateway" (include "weft.name" .) -}}
 {{- $inNamespace := printf "%s.%s" $service .Release.Namespace -}}
 {{- $inside := list $service $inNamespace (printf "%s.svc" $inNamespace) (printf "%s.%s" $service (include "weft.domain" .)) -}}
-{{ concat $inside (list "localhost") .Values.gateway.hosts | toJson }}
+{{ concat $inside (list "localhost") (.Values.gateway.hosts | default list) | toJson }}
 {{- end }}
 
 {{/* What every pod has: it meets the Pod Security Standard `restricted`. */}}

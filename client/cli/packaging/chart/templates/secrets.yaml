@@ -32,7 +32,9 @@ data:
 {{- if eq (dig "metadata" "annotations" "hosts" "" $secret) (join "," $hosts) }}
 {{- $own = buildCustomCert (get $former "tls.crt") (get $former "tls.key") }}
 {{- else }}
-{{- $own = genSignedCert (first $hosts) (list "127.0.0.1") $hosts 3650 $ca }}
+{{- $addresses := list "127.0.0.1" }}
+{{- range $hosts }}{{ if regexMatch `^(\d+\.){3}\d+$` . }}{{ $addresses = append $addresses . }}{{ end }}{{ end }}
+{{- $own = genSignedCert (first $hosts) $addresses $hosts 3650 $ca }}
 {{- end }}
 ---
 apiVersion: v1
