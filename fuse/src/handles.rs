@@ -87,6 +87,15 @@ impl Handles {
         open.filter_map(|(_, number)| inner.files.get(number).cloned()).collect()
     }
 
+    /// The mounter's writable handles of the files that a guest has open too.
+    pub(crate) fn writers_beside_guests(&self) -> BTreeMap<u64, Arc<OpenFile>> {
+        let inner = self.inner.lock();
+        let of_guests: BTreeSet<NodeId> =
+            inner.files.values().filter(|open| open.is_guests).map(|open| open.node).collect();
+        let is_wanted = |open: &OpenFile| open.writable && !open.is_guests && of_guests.contains(&open.node);
+        inner.files.iter().filter(|(_, open)| is_wanted(open)).map(|(number, open)| (*number, open.clone())).collect()
+    }
+
     /// Records that a lock owner closed a descriptor of the file. That releases its locks, through whichever handle it
     /// acquired them.
     pub(crate) fn closed_by(&self, node: NodeId, owner: u64) {

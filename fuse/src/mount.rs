@@ -212,6 +212,9 @@ pub fn mount_source(
     let invalidations = client.invalidations();
     let attached = Attached::new(fs.clone(), path, &options, source, waiting, Box::new(client), runtime.clone())?;
     fs.forward_invalidations(invalidations, attached.kernel.clone(), &runtime);
+    if is_shared {
+        fs.watch_guests(&attached.path, &runtime);
+    }
     tracing::debug!(path = %attached.path.display(), ?options, "mounted");
     Ok(Mounted { attached, fs })
 }

@@ -83,14 +83,15 @@ impl File {
         matches!(timeout(CACHE_TIMEOUT, check).await, Ok(Ok(())))
     }
 
-    /// Whether it was opened for a guest of a shared mount, who may read it no more.
+    /// Whether a guest of a shared mount has opened it for reading, and may read it no more.
     #[doc(hidden)]
     pub async fn is_denied_to_guest(&self) -> bool {
         let check = async {
             self.handle.state.revalidate(&self.handle.cred).await?;
             self.check_erasure(CHECK_INTERVAL - CACHE_TIMEOUT).await
         };
-        self.handle.cred.is_guest() && check.await.is_err_and(|error| error.refusal() == Some(&Refusal::Denied))
+        let is_guests = self.handle.read && self.handle.cred.is_guest();
+        is_guests && check.await.is_err_and(|error| error.refusal() == Some(&Refusal::Denied))
     }
 
     /// Whether the last renewal of the client's read leases in the file's volume still holds.
@@ -119,7 +120,11 @@ impl File {
                 self.ask_if_erased().await?;
             } else if !volume.is_live() {
                 // Any other file of a snapshot stays readable while its metadata group is down.
-                let _ = timeout(OPTIONAL_TIMEOUT, self.ask_if_erased()).await;
+                if let Ok(Err(error)) = timeout(OPTIONAL_TIMEOUT, self.ask_if_erased()).await
+                    && matches!(error.refusal(), Some(Refusal::Denied | Refusal::NotTrusted { .. }))
+                {
+                    return Err(error);
+                }
                 self.handle.erasure.lock().asked = Instant::now();
             }
         }

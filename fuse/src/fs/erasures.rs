@@ -4,28 +4,13 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::{FsResult, State};
+use super::State;
 use crate::handles::OpenFile;
-use crate::request::{Errno, HandleId, Invalidate, NodeId};
+use crate::request::{HandleId, Invalidate};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
 impl State {
-    /// Fails while a guest who has lost the right still has the file open: the kernel would give it the pages of any read.
-    pub(super) async fn check_guests(&self, node: NodeId) -> FsResult<()> {
-        for open in self.handles.all_of_node(node) {
-            if open.file.is_denied_to_guest().await {
-                let ino = open.file.ino().0;
-                tracing::warn!(
-                    ino,
-                    "refusing a read: another local user has the file open and may not read it; end that process"
-                );
-                return Err(Errno(libc::EACCES));
-            }
-        }
-        Ok(())
-    }
-
     pub(super) fn watch_for_erasure(&self, handle: HandleId) {
         if let Some(open) = self.handles.file(handle)
             && open.is_immutable

@@ -64,6 +64,11 @@ impl State {
             file = open_as(&cred, &place, flags).await?;
         }
 
+        let (_, writable) = access_mode(flags);
+        if writable {
+            self.check_guests(node, &file, cred.is_guest()).await?;
+        }
+
         // The kernel does not report reads from its page cache, so for the audit trail the open counts as one.
         if self.inodes.had_pages(node) {
             file.report_read().await?;
@@ -243,9 +248,7 @@ impl State {
             leased = open.file.acquire_read_lease() => leased,
             () = self.kernel_cache.pages.bypass_lease(node) => false,
         };
-        if !leased && !open.is_guests && self.mounter.is_some() {
-            Box::pin(self.check_guests(node)).await?;
-        }
+        self.check_guests(node, &open.file, open.is_guests).await?;
 
         let bytes = open.file.read_parts(offset, len as usize).await?;
         let read_end = offset + bytes.iter().map(|part| part.len() as u64).sum::<u64>();
@@ -271,6 +274,8 @@ impl State {
         kill_suid: bool,
     ) -> FsResult<u32> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
+        self.check_guests(node, &open.file, open.is_guests).await?;
+
         let len = data.len() as u32;
         // Many programs ignore the result of `close`, so a write must not be left in the buffer at the expiry.
         let is_durable =

@@ -15,6 +15,7 @@ mod dirs;
 mod erasures;
 mod files;
 mod group_acls;
+mod guests;
 mod invalidate;
 mod locks;
 mod names;
@@ -32,6 +33,7 @@ pub(crate) use barrier::SYNC_XATTR;
 pub(crate) use dirs::DirState;
 
 use std::future::Future;
+use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -53,7 +55,7 @@ use self::readdirplus::ReaddirplusPolicy;
 use self::snapshots::SnapshotViews;
 use self::stale::StaleOpens;
 use crate::cred::Creds;
-use crate::handles::Handles;
+use crate::handles::{Handles, OpenFile};
 use crate::ids::IdMap;
 use crate::inodes::{InodeRef, InodeTable, st_ino};
 use crate::invalidator::Invalidator;
@@ -83,6 +85,8 @@ struct State {
     ids: Option<IdMap>,
     /// The local uid that mounted, if the mount is shared.
     mounter: Option<u32>,
+    /// The file whose descriptors are [being revoked](guests).
+    revoking: Mutex<Option<Arc<OpenFile>>>,
     capacity: Capacity,
     invalidator: Invalidator,
     snapshots: SnapshotViews,
@@ -118,6 +122,7 @@ impl FileSystem {
                 creds: Creds::default(),
                 ids,
                 mounter: (options.allow_other == Some(true)).then(|| rustix::process::geteuid().as_raw()),
+                revoking: Mutex::default(),
                 capacity: Capacity::default(),
                 invalidator,
                 snapshots: SnapshotViews::default(),
@@ -153,6 +158,11 @@ impl FileSystem {
             }
         });
         *self.invalidation_task.lock() = Some(task.abort_handle());
+    }
+
+    /// Starts watching a shared mount for [guests who lose their rights](guests).
+    pub(crate) fn watch_guests(&self, mount_point: &Path, runtime: &Handle) {
+        runtime.spawn(guests::watch(Arc::downgrade(&self.state), mount_point.to_path_buf()));
     }
 
     /// Makes what was written through open files durable. Returns the first error.
@@ -262,9 +272,10 @@ impl FileSystem {
         }
         match operation {
             Operation::Forget { lookups } => fs.inodes.forget(node, lookups),
-            Operation::Lookup { name, reply } => {
-                self.run_cacheable(reply, async move { fs.handle_lookup(process, node, name).await });
-            }
+            Operation::Lookup { name, reply } => match fs.revoking_entry(&name) {
+                Some(entry) => reply.send(Ok(entry)),
+                None => self.run_cacheable(reply, async move { fs.handle_lookup(process, node, name).await }),
+            },
             Operation::Getattr { reply, .. } => {
                 self.run_cacheable(reply, async move { fs.getattr(process, node).await });
             }

@@ -137,26 +137,77 @@ fn a_release_stays_cached_across_recalls_until_the_right_is_lost() {
 
 #[test]
 #[ignore = "system tier: needs a mount"]
-fn a_denied_guest_gets_no_pages_from_the_mounters_reads() {
+fn a_denied_guest_gets_no_pages_from_the_mounter() {
     let mut cluster = Cluster::start_secure(1);
     let admin = cluster.shell();
     admin.run(
         "weft user add anna --uids '*' --out anna; weft volume create v; echo secret > file
-         weft policy create p --read 'r:admin | u:anna' --write r:admin; weft policy attach p /v
-         weft model publish file /v/model",
+         weft policy create p --read 'r:admin | u:anna' --write 'r:admin | u:anna'; weft policy attach p /v
+         weft model publish file /v/model; weft put file /v/log; weft snapshot create v@then",
     );
 
     let mount = cluster.mount_as(Some(&admin.directory.join("anna")));
     admin.with("M", &mount.path).run(
-        r#"cd $M/v/model/1; exec 3<file
-           coproc setpriv --reuid 4242 --regid 4242 --clear-groups bash -c 'exec 4<file 3<&-; echo open; read; cat <&4'
-           exec 5<&${COPROC[0]}; guest=$COPROC_PID; read <&5
+        r#"cd $M/v; exec 3<model/1/file 4<.snapshot/then/log 5<>log
+           coproc setpriv --reuid 4242 --regid 4242 --clear-groups bash -c '
+               exec 3<model/1/file 4<.snapshot/then/log 5<log; echo open; read; cat <&3; cat <&4; head -c 1 <&5'
+           exec 6<&${COPROC[0]}; guest=$COPROC_PID; read <&6
 
            weft policy set p --strict; sleep 6
-           cat <&3 || true
-           echo >&${COPROC[1]}; test -z "$(cat <&5)"
+           for refused in 'cat <&3' 'cat <&4' 'dd if=/dev/urandom bs=8K count=1 >&5' 'true >>log'; do
+               if eval "$refused"; then echo "allowed: $refused" >&2; exit 1; fi
+           done
+           echo >&${COPROC[1]}; test $(wc -c <&6) = 0
 
            wait $guest || true
-           timeout 30 sh -c 'until cat file; do sleep 0.1; done'"#,
+           timeout 30 sh -c 'until cat model/1/file .snapshot/then/log && echo more >>log; do sleep 0.1; done'"#,
     );
+}
+
+#[test]
+#[ignore = "system tier: needs a mount"]
+fn a_revoked_user_cannot_read_on_in_a_snapshot_without_a_policy() {
+    let mut cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        "weft user add anna --uids '*' --out anna; weft volume create v
+         echo rows | weft put -q - /v/file; weft snapshot create v@then",
+    );
+
+    let mount = cluster.mount_as(Some(&admin.directory.join("anna")));
+    let file = File::open(mount.path.join("v/.snapshot/then/file")).unwrap();
+    file.read_exact_at(&mut [0], 0).unwrap();
+
+    admin.run("weft user revoke anna");
+    wait_for("the denial", || file.read_at(&mut [0], 0).is_err());
+}
+
+#[test]
+#[ignore = "system tier: needs a mount"]
+fn an_older_hard_link_is_governed_by_the_name_that_is_left() {
+    let mut cluster = Cluster::start_secure(1);
+    let own = cluster.mount();
+    let admin = cluster.shell().with("M", &own.path);
+    admin.run(
+        "weft user add anna --uids '*' --out anna; weft volume create v; mkdir -p $M/v/{data/a,other,open}
+         echo rows | tee $M/v/data/a/file $M/v/other/file; cp -al $M/v/data/a $M/v/data/copy
+         ln $M/v/other/file $M/v/open; rm $M/v/open/file; weft sync $M
+         weft policy create data --read 'r:admin | u:anna' --write r:admin; weft policy attach data /v/data
+         weft policy create other --read r:admin --write 'r:admin | u:anna'
+         weft policy attach other /v/other 2>&1 | grep '/v/other/file had a hard link outside'",
+    );
+    admin.fails("weft cat /v/other/file --credential anna", "permission denied");
+
+    let mount = cluster.mount_as(Some(&admin.directory.join("anna")));
+    let file = File::open(mount.path.join("v/data/a/file")).unwrap();
+    admin.run("weft rm -r /v/data/copy; sleep 4; weft cat /v/data/a/file --credential anna");
+
+    // A new leader has seen no lookup.
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start();
+    cluster.wait_healthy();
+    file.read_exact_at(&mut [0], 0).unwrap();
+
+    admin.run("weft policy set data --read r:admin");
+    wait_for("the denial", || file.read_at(&mut [0], 0).is_err());
 }
