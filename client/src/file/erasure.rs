@@ -34,11 +34,13 @@ pub(super) struct ErasureCheck {
     /// The directory of the file's version, and its ledger. The leader cannot find them once the version is removed.
     version: Option<(Birth, Ino)>,
     erased: Option<Error>,
+    /// It holds until the leader allows the read again.
+    denial: Option<Error>,
 }
 
 impl ErasureCheck {
     pub(super) fn at_open() -> ErasureCheck {
-        ErasureCheck { asked: Instant::now(), was_unlinked: false, version: None, erased: None }
+        ErasureCheck { asked: Instant::now(), was_unlinked: false, version: None, erased: None, denial: None }
     }
 }
 
@@ -86,12 +88,18 @@ impl File {
     /// Whether a guest of a shared mount has opened it for reading, and may read it no more.
     #[doc(hidden)]
     pub async fn is_denied_to_guest(&self) -> bool {
-        let check = async {
-            self.handle.state.revalidate(&self.handle.cred).await?;
-            self.check_erasure(CHECK_INTERVAL - CACHE_TIMEOUT).await
+        if !self.handle.read || !self.handle.cred.is_guest() {
+            return false;
+        }
+
+        let is_denial = |error: &Error| error.refusal() == Some(&Refusal::Denied);
+        let check = match self.handle.state.revalidate(&self.handle.cred).await {
+            Ok(()) => self.check_erasure(CHECK_INTERVAL - CACHE_TIMEOUT).await,
+            // The cause may be the mode of a directory, which counts only at the open.
+            Err(error) if is_denial(&error) => self.ask_if_erased().await,
+            Err(error) => Err(error),
         };
-        let is_guests = self.handle.read && self.handle.cred.is_guest();
-        is_guests && check.await.is_err_and(|error| error.refusal() == Some(&Refusal::Denied))
+        check.as_ref().is_err_and(is_denial)
     }
 
     /// Whether the last renewal of the client's read leases in the file's volume still holds.
@@ -120,12 +128,12 @@ impl File {
                 self.ask_if_erased().await?;
             } else if !volume.is_live() {
                 // Any other file of a snapshot stays readable while its metadata group is down.
-                if let Ok(Err(error)) = timeout(OPTIONAL_TIMEOUT, self.ask_if_erased()).await
-                    && matches!(error.refusal(), Some(Refusal::Denied | Refusal::NotTrusted { .. }))
-                {
-                    return Err(error);
+                let _ = timeout(OPTIONAL_TIMEOUT, self.ask_if_erased()).await;
+                let mut last = self.handle.erasure.lock();
+                if let Some(denial) = &last.denial {
+                    return Err(denial.clone());
                 }
-                self.handle.erasure.lock().asked = Instant::now();
+                last.asked = Instant::now();
             }
         }
         self.handle.erasure.lock().erased.clone().map_or(Ok(()), Err)
@@ -168,8 +176,14 @@ impl File {
                 Ok(GovernAnswer::VersionOfFile(found)) => last.version = last.version.or(found),
                 Ok(_) => return Err(Error::unexpected("the check of an open file")),
                 Err(error) if error.reason() == Reason::Erased => last.erased = Some(error),
-                Err(error) => return Err(error),
+                Err(error) => {
+                    if matches!(error.refusal(), Some(Refusal::Denied | Refusal::NotTrusted { .. })) {
+                        last.denial = Some(error.clone());
+                    }
+                    return Err(error);
+                }
             }
+            last.denial = None;
             last.asked = asked;
             last.was_unlinked = attr.nlink == 0;
             Ok(())

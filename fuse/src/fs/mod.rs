@@ -21,6 +21,7 @@ mod locks;
 mod names;
 mod pages;
 mod readdirplus;
+mod revoke;
 mod root;
 mod set_id;
 mod shm;
@@ -60,6 +61,7 @@ use crate::ids::IdMap;
 use crate::inodes::{InodeRef, InodeTable, st_ino};
 use crate::invalidator::Invalidator;
 use crate::mount::{MAX_TTL, MountOptions};
+use crate::mountinfo;
 use crate::request::{Attributes, Entry, Errno, Handler, Invalidate, NodeId, Operation, Process, Reply, Request, Ttl};
 use crate::tasks::Tasks;
 
@@ -85,7 +87,7 @@ struct State {
     ids: Option<IdMap>,
     /// The local uid that mounted, if the mount is shared.
     mounter: Option<u32>,
-    /// The file whose descriptors are [being revoked](guests).
+    /// The file whose descriptors are [being revoked](revoke).
     revoking: Mutex<Option<Arc<OpenFile>>>,
     capacity: Capacity,
     invalidator: Invalidator,
@@ -162,7 +164,8 @@ impl FileSystem {
 
     /// Starts watching a shared mount for [guests who lose their rights](guests).
     pub(crate) fn watch_guests(&self, mount_point: &Path, runtime: &Handle) {
-        runtime.spawn(guests::watch(Arc::downgrade(&self.state), mount_point.to_path_buf()));
+        let device = mountinfo::top(mount_point).map(|mount| mount.device);
+        runtime.spawn(guests::watch(Arc::downgrade(&self.state), device));
     }
 
     /// Makes what was written through open files durable. Returns the first error.
@@ -276,9 +279,10 @@ impl FileSystem {
                 Some(entry) => reply.send(Ok(entry)),
                 None => self.run_cacheable(reply, async move { fs.handle_lookup(process, node, name).await }),
             },
-            Operation::Getattr { reply, .. } => {
-                self.run_cacheable(reply, async move { fs.getattr(process, node).await });
-            }
+            Operation::Getattr { reply, .. } => match fs.revoking_attributes(node) {
+                Some(attributes) => reply.send(Ok(attributes)),
+                None => self.run_cacheable(reply, async move { fs.getattr(process, node).await }),
+            },
             Operation::Setattr { set, handle, reply } => {
                 self.run_cacheable(reply, async move { fs.setattr(process, node, set, handle, kill_suid).await });
             }
