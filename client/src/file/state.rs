@@ -234,7 +234,11 @@ impl Inner {
     }
 
     /// Replaces the cached attributes.
-    pub(super) fn learn(&mut self, attr: Attr) {
+    pub(super) fn learn(&mut self, mut attr: Attr) {
+        // Only the answer to a query says that no directory's lease covers the file.
+        if self.attr.as_ref().is_some_and(|known| known.parent == Ino(0)) {
+            attr.parent = Ino(0);
+        }
         self.attr = Some(attr);
         self.attrs_stale = false;
     }
@@ -455,7 +459,7 @@ impl FileState {
 
     /// The directory whose lease covers the file.
     pub(crate) fn parent(&self) -> Option<Ino> {
-        self.lock().attr.as_ref().map(|attr| attr.parent)
+        self.lock().attr.as_ref().map(|attr| attr.parent).filter(|parent| *parent != Ino(0))
     }
 
     /// Caches attributes that were current at some point after `asked`.

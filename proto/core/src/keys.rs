@@ -289,6 +289,11 @@ pub(crate) fn guard(space: SpaceId) -> Bytes {
     Key::of(GUARDS).u64(space.0).done()
 }
 
+/// The space of a [`guard`] key; `None` for any other key.
+pub(crate) fn guarded_space(key: &[u8]) -> Option<SpaceId> {
+    Some(SpaceId(u64::from_be_bytes(key.strip_prefix(&[GUARDS])?.try_into().ok()?)))
+}
+
 /// The token of the mirror whose source has sent a volume its bindings.
 pub(crate) fn bindings_source(space: SpaceId, volume: VolumeId) -> Bytes {
     Key::of(GUARDS).u64(space.0).u8(2).u64(volume.0).done()

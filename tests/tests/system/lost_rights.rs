@@ -166,6 +166,31 @@ fn a_denied_guest_gets_no_pages_from_the_mounter() {
 
 #[test]
 #[ignore = "system tier: needs a mount"]
+fn only_a_policy_revokes_descriptors_and_does_so_in_a_detached_mount() {
+    let mut cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        "weft user add anna --uids '*' --out anna; weft volume create v; echo secret | weft put -q - /v/log
+         weft policy create p --read 'r:admin | u:anna' --write 'r:admin | u:anna'; weft policy attach p /v",
+    );
+
+    let mount = cluster.mount_as(Some(&admin.directory.join("anna")));
+    admin.with("M", &mount.path).run(
+        r#"exec 3<>$M/v/log
+           coproc setpriv --reuid 4242 --regid 4242 --clear-groups bash -c 'exec 3<$M/v/log; echo open; read; head -c 1 <&3'
+           exec 4<&${COPROC[0]}; read <&4
+
+           weft mkdir -m 700 /v/private; weft mv /v/log /v/private/log; sleep 3
+           head -c 1 <&3
+
+           umount --lazy $M; weft policy set p --strict; sleep 6
+           if python3 -c 'import os; os.pwrite(3, bytes(8192), 0)'; then exit 1; fi
+           echo >&${COPROC[1]}; test $(wc -c <&4) = 0"#,
+    );
+}
+
+#[test]
+#[ignore = "system tier: needs a mount"]
 fn a_revoked_user_cannot_read_on_in_a_snapshot_without_a_policy() {
     let mut cluster = Cluster::start_secure(1);
     let admin = cluster.shell();
@@ -180,6 +205,10 @@ fn a_revoked_user_cannot_read_on_in_a_snapshot_without_a_policy() {
 
     admin.run("weft user revoke anna");
     wait_for("the denial", || file.read_at(&mut [0], 0).is_err());
+
+    cluster.nodes[0].kill();
+    assert!(file.read_at(&mut [0], 0).is_err(), "an outage has ended the denial");
+    cluster.nodes[0].start();
 }
 
 #[test]
@@ -190,24 +219,33 @@ fn an_older_hard_link_is_governed_by_the_name_that_is_left() {
     let admin = cluster.shell().with("M", &own.path);
     admin.run(
         "weft user add anna --uids '*' --out anna; weft volume create v; mkdir -p $M/v/{data/a,other,open}
-         echo rows | tee $M/v/data/a/file $M/v/other/file; cp -al $M/v/data/a $M/v/data/copy
-         ln $M/v/other/file $M/v/open; rm $M/v/open/file; weft sync $M
+         echo rows | tee $M/v/data/a/{file,replaced} $M/v/other/file $M/v/open/beside; cp -al $M/v/data/a $M/v/data/copy
+         ln $M/v/other/file $M/v/open; rm $M/v/open/file; ln -f $M/v/data/a/file $M/v/open; rm $M/v/open/file; weft sync $M
          weft policy create data --read 'r:admin | u:anna' --write r:admin; weft policy attach data /v/data
-         weft policy create other --read r:admin --write 'r:admin | u:anna'
-         weft policy attach other /v/other 2>&1 | grep '/v/other/file had a hard link outside'",
+         weft policy create other --read r:admin --write 'r:admin | u:anna'; weft policy attach other /v/other",
     );
     admin.fails("weft cat /v/other/file --credential anna", "permission denied");
 
     let mount = cluster.mount_as(Some(&admin.directory.join("anna")));
     let file = File::open(mount.path.join("v/data/a/file")).unwrap();
-    admin.run("weft rm -r /v/data/copy; sleep 4; weft cat /v/data/a/file --credential anna");
+    let replaced = File::open(mount.path.join("v/data/a/replaced")).unwrap();
+    admin.run(
+        "weft rm -r /v/data/copy; touch $M/v/data/a/new; mv $M/v/data/a/{new,replaced}; weft sync $M; sleep 4
+         weft cat /v/data/a/file --credential anna",
+    );
 
     // A new leader has seen no lookup.
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
     cluster.wait_healthy();
-    file.read_exact_at(&mut [0], 0).unwrap();
 
-    admin.run("weft policy set data --read r:admin");
-    wait_for("the denial", || file.read_at(&mut [0], 0).is_err());
+    // Anna keeps the lease on the directory of the last link.
+    admin.with("A", &mount.path).run("ls -l $A/v/open");
+    for _ in 0..3 {
+        file.read_exact_at(&mut [0], 0).unwrap();
+        replaced.read_exact_at(&mut [0], 0).unwrap();
+    }
+
+    cluster.shell().run("weft policy set data --read r:admin");
+    wait_for("the denial", || [&file, &replaced].iter().all(|file| file.read_at(&mut [0], 0).is_err()));
 }

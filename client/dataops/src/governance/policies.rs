@@ -6,7 +6,7 @@ use futures::TryStreamExt;
 use serde::Serialize;
 use weft_client::fs::{Fs, WalkOptions};
 use weft_client::governance::{Change, Governance, Policy, PolicyUpdate, Right};
-use weft_client::{Ino, Kind, Refusal, Resolved, VolumeId};
+use weft_client::{Ino, Kind, Refusal, VolumeId};
 
 use super::consumers::is_run_or_model;
 use super::inheritance::{InputPolicies, of_run};
@@ -173,7 +173,7 @@ pub async fn attach_with(fs: &Fs, name: &str, path: &str, orphans: Orphans) -> R
     let is_strict = super::strict::is_strict(fs, name).await?;
 
     // Afterwards the caller may not be allowed to look.
-    let mut warnings = uncovered(fs, &path, &dir, (!is_strict).then_some(name))
+    let mut warnings = uncovered(fs, &path, (!is_strict).then_some(name))
         .await
         .unwrap_or_else(|error| vec![format!("hard links may not be covered: {error}")]);
     let models = logged_models_at(fs, &path).await;
@@ -258,11 +258,10 @@ pub async fn detach(fs: &Fs, name: &str, path: &str) -> Result<()> {
     detached
 }
 
-/// The files of a directory that have or had a name outside it and, for a policy that is `not_strict`, its junctions.
-async fn uncovered(fs: &Fs, dir: &str, top: &Resolved, not_strict: Option<&str>) -> Result<Vec<String>> {
+/// The files of a directory that also have a name outside it and, for a policy that is `not_strict`, its junctions.
+async fn uncovered(fs: &Fs, dir: &str, not_strict: Option<&str>) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
-    let mut dirs = BTreeSet::from([top.found.ino]);
-    let mut files = HashMap::new();
+    let mut outside = HashMap::new();
     let mut left = MAX_EXAMINED;
     let mut walk = fs.walk_with(dir, WalkOptions::default().same_volume(true));
 
@@ -274,13 +273,10 @@ async fn uncovered(fs: &Fs, dir: &str, top: &Resolved, not_strict: Option<&str>)
                 Some(_) => warnings.push(format!("{path} is another volume: attach the policy there too")),
                 None => {}
             }
-        } else if let Some(attr) = optional(entry.metadata().await)? {
-            if attr.kind == Kind::Directory {
-                dirs.insert(attr.ino);
-            } else if attr.kind == Kind::File {
-                let (names, ..) = files.entry(attr.ino).or_insert((attr.nlink, attr.parent, path));
-                *names = names.saturating_sub(1);
-            }
+        } else if entry.kind() == Kind::File
+            && let Some(attr) = optional(entry.metadata().await)?.filter(|attr| attr.nlink > 1)
+        {
+            outside.entry(attr.ino).or_insert((attr.nlink, path)).0 -= 1;
         }
 
         left -= 1;
@@ -290,21 +286,8 @@ async fn uncovered(fs: &Fs, dir: &str, top: &Resolved, not_strict: Option<&str>)
         }
     }
 
-    // The directory of a file's last link can govern it for as long as that directory exists.
-    let mut existing = BTreeSet::new();
-    for parent in &files.values().map(|(_, parent, _)| *parent).collect::<BTreeSet<Ino>>() - &dirs {
-        if !matches!(optional(top.volume.getattr(fs.cred(), parent).await), Ok(None)) {
-            existing.insert(parent);
-        }
-    }
-
-    for (names_outside, parent, path) in files.into_values() {
-        if names_outside > 0 {
-            warnings.push(format!("{path} has a hard link outside {dir}: replace it with a copy"));
-        } else if existing.contains(&parent) {
-            warnings.push(format!("{path} had a hard link outside {dir}: replace it with a copy"));
-        }
-    }
+    let linked = outside.into_values().filter(|(names, _)| *names > 0);
+    warnings.extend(linked.map(|(_, path)| format!("{path} has a hard link outside {dir}: replace it with a copy")));
     warnings.sort();
     Ok(warnings)
 }

@@ -255,6 +255,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_replaced(volume) site_saved_entry(volume, ino) site_group_gid(7) site_reserved_gids()
         name_backfill() directory_name(volume, ino, epoch, Ino(7), &name)
         history_name(volume, ino, epoch, Ino(7), &name)
+        file_name(volume, ino, epoch, Ino(7), &name) file_backfill(space)
         junction_name(SlotId(7), volume, epoch, ino, &name)
         site_purged_slot(space, SlotId(7)) site_pin_holder(space, 7, 8) site_mirror_dependents(space, 7, SpaceId(8))
         site_received_protections(SlotId(7)) site_own_group(space)

@@ -1,13 +1,16 @@
-//! A secondary index of directory entries by their target: the names of directories, and the junctions to each slot.
+//! A secondary index of directory entries by their target: the names of directories, the junctions to each slot, and in
+//! a guarded space the names of files.
 //!
 //! Invariants, from [`FeatureLevel::REFERENCES`] on:
 //! - The index is a function of the group's records. It has one key for each stored entry of a directory or junction,
 //!   current or retained for a snapshot. [`update`] derives its changes from those of each log entry, so operations,
 //!   clones, mirrors and imports are unaware of it, and no image carries it.
 //! - The entry of a ledger's `.history` has a second key, in a range that lists a volume's ledgers.
+//! - A space that becomes guarded has a backfill of its own, for its files.
 //! - A key is only a candidate. A reader confirms it in the view of the volume that it asks about.
 //! - Entries from below that level may lack their keys while the group [is backfilling](is_backfilling).
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
@@ -16,7 +19,7 @@ use bytes::Bytes;
 use super::fail::Fail;
 use super::flags::HISTORY;
 use super::inode::{Dirent, Inode, Kind, SlotRef};
-use super::labels::ancestry;
+use super::labels::{Guard, ancestry};
 use super::layers::Layers;
 use super::outcome::Outcome;
 use super::records::{self, damaged};
@@ -30,7 +33,7 @@ use crate::record::Head;
 use crate::view::{Changes, Overlay, View, ViewError};
 use crate::{codec, machine};
 
-/// The directory entries that one step of the backfill reads. Most are of files, and get no key.
+/// The directory entries that one step of the backfill reads. Most are of files, and may get no key.
 const STEP_ENTRIES: usize = 8 * STEP_RECORDS;
 
 /// A place where some volume of a space has, or had, a junction.
@@ -46,7 +49,12 @@ pub struct Candidate {
 /// # Errors
 /// The store failed.
 pub fn is_complete(view: &dyn View) -> Result<bool, ViewError> {
-    Ok(machine::has_level(view, FeatureLevel::REFERENCES)? && !is_backfilling(view)?)
+    Ok(machine::has_level(view, FeatureLevel::REFERENCES)? && view.get(&keys::name_backfill())?.is_none())
+}
+
+/// As [`is_complete`], for the files of a guarded volume.
+pub(crate) fn has_all_files(view: &dyn View, volume: VolumeId) -> Result<bool, Fail> {
+    Ok(is_complete(view)? && view.get(&keys::file_backfill(records::head(view, volume)?.space))?.is_none())
 }
 
 /// Whether the group needs [`super::step::Step::IndexNames`].
@@ -54,7 +62,7 @@ pub fn is_complete(view: &dyn View) -> Result<bool, ViewError> {
 /// # Errors
 /// The store failed.
 pub fn is_backfilling(view: &dyn View) -> Result<bool, ViewError> {
-    Ok(view.get(&keys::name_backfill())?.is_some())
+    Ok(next_backfill(view)?.is_some())
 }
 
 /// The places that may have junctions to `slots`, by their space.
@@ -116,6 +124,45 @@ pub(crate) fn name_of(layers: &dyn View, volume: VolumeId, parent: Ino, ino: Ino
     Ok(None)
 }
 
+/// A name of any inode in its recorded parent, if the index has one.
+pub(crate) fn name_in_parent(
+    layers: &dyn View,
+    volume: VolumeId,
+    ino: Ino,
+    inode: &Inode,
+) -> Result<Option<Name>, Fail> {
+    if inode.kind == Kind::Directory {
+        return name_of(layers, volume, inode.parent, ino);
+    }
+    Ok(of_file(layers, volume, ino, inode)?.remove(&inode.parent))
+}
+
+/// The directories in which the index finds a file, each with one of its names there.
+pub(crate) fn of_file(
+    layers: &dyn View,
+    volume: VolumeId,
+    ino: Ino,
+    file: &Inode,
+) -> Result<BTreeMap<Ino, Name>, Fail> {
+    let wanted = Dirent::Inode { ino, kind: file.kind };
+    let mut found = BTreeMap::new();
+    for (layer, _) in clone::ancestry(layers, volume)? {
+        let mut next = Some(Ino(0));
+        while let Some(from) = next.take().filter(|_| found.len() < file.nlink as usize) {
+            records::scan(layers, keys::file_names(layer, ino, from), |key, _| {
+                let (_, dir, name) = keys::name_parts(key).map_err(|err| damaged(key, &err))?;
+                if records::dirent(layers, volume, dir, &name)? != Some(wanted) {
+                    return Ok(ControlFlow::Continue(()));
+                }
+                found.insert(dir, name);
+                next = Some(Ino(dir.0 + 1));
+                Ok(ControlFlow::Break(()))
+            })?;
+        }
+    }
+    Ok(found)
+}
+
 fn places(view: &dyn View, range: KeyRange) -> Result<Vec<(VolumeId, Ino, Name)>, ViewError> {
     let mut found = Vec::new();
     records::scan(view, range, |key, _| {
@@ -125,74 +172,135 @@ fn places(view: &dyn View, range: KeyRange) -> Result<Vec<(VolumeId, Ino, Name)>
     Ok(found)
 }
 
-/// Adds the changes of the index to those that a log entry makes to the records `before`: at most four for each.
+/// Adds the changes of the index to those that a log entry makes to the records `before`: at most four for each, and the
+/// first step of a backfill.
 pub(crate) fn update(before: &dyn View, changes: &mut Changes) -> Result<(), ViewError> {
-    let mut entries = changes.iter().filter(|(key, _)| keys::is_stored_dirent(key)).peekable();
-    if entries.peek().is_none() || !machine::has_level(before, FeatureLevel::REFERENCES)? {
+    let is_relevant = |key: &Bytes| keys::is_stored_dirent(key) || keys::guarded_space(key).is_some();
+    if !changes.keys().any(is_relevant) || !machine::has_level(before, FeatureLevel::REFERENCES)? {
         return Ok(());
     }
 
     let mut derived = Changes::new();
-    for (key, change) in entries {
-        let old = before.get(key)?.and_then(|value| index_keys(key, &value));
-        let new = change.as_ref().and_then(|value| index_keys(key, value));
-        if old != new {
-            derived.extend(old.into_iter().flatten().map(|old| (old, None)));
-            derived.extend(new.into_iter().flatten().map(|new| (new, Some(codec::encode(&true)))));
+    let mut guarded = Vec::new();
+    let mut wants_files = BTreeMap::new();
+    for (key, change) in changes.iter().filter(|(key, _)| is_relevant(key)) {
+        let stored = before.get(key)?;
+        if let Some(space) = keys::guarded_space(key) {
+            guarded.extend((stored.is_none() && change.is_some()).then_some(space));
+            continue;
+        }
+
+        let [old, new] = [&stored, change].map(|value| Indexed::of(key, value.as_ref()?));
+        if old == new {
+            continue;
+        }
+        for key in old.into_iter().flat_map(|old| old.keys) {
+            if before.get(&key)?.is_some() {
+                derived.insert(key, None);
+            }
+        }
+        if let Some(new) = new
+            && new.is_wanted(before, &mut wants_files)?
+        {
+            derived.extend(new.keys.into_iter().map(|key| (key, Some(codec::encode(&true)))));
         }
     }
     changes.extend(derived);
+
+    let mut out = Overlay::with(before, std::mem::take(changes));
+    for space in guarded {
+        backfill_from(&mut out, Some(space), &Bytes::new())?;
+    }
+    *changes = out.into_changes();
     Ok(())
 }
 
-/// The keys for a stored directory entry. A file and a tombstone have none. Nor has a damaged record, which fsck
-/// reports, and which must stay removable.
-fn index_keys(key: &[u8], value: &[u8]) -> Option<Vec<Bytes>> {
-    let (_, dirent) = codec::decode_born::<Dirent>(value).ok()?;
-    if matches!(dirent, Dirent::Inode { kind, .. } if kind != Kind::Directory) {
-        return None;
+/// The keys for a stored directory entry.
+#[derive(PartialEq)]
+struct Indexed {
+    volume: VolumeId,
+    is_file: bool,
+    keys: Vec<Bytes>,
+}
+
+impl Indexed {
+    /// A tombstone has none. Nor has a damaged record, which fsck reports, and which must stay removable.
+    fn of(key: &[u8], value: &[u8]) -> Option<Indexed> {
+        let (_, dirent) = codec::decode_born::<Dirent>(value).ok()?;
+        let (key, death) = if keys::is_dirent(key) {
+            (Bytes::copy_from_slice(key), snapshot::NONE)
+        } else {
+            keys::past_parts(key).ok()?
+        };
+        let volume = keys::head_volume(&key).ok()?;
+        let (dir, rest) = keys::ino_and_rest(&key).ok()?;
+        let name = Name::parse(keys::name_rest(rest).ok()?.to_vec()).ok()?;
+
+        let is_file = matches!(dirent, Dirent::Inode { kind, .. } if kind != Kind::Directory);
+        let keys = match dirent {
+            Dirent::Inode { ino, .. } if is_file => vec![keys::file_name(volume, ino, death, dir, &name)],
+            Dirent::Inode { ino, .. } if name.as_bytes() == HISTORY.as_bytes() => {
+                vec![
+                    keys::directory_name(volume, ino, death, dir, &name),
+                    keys::history_name(volume, ino, death, dir, &name),
+                ]
+            }
+            Dirent::Inode { ino, .. } => vec![keys::directory_name(volume, ino, death, dir, &name)],
+            Dirent::Junction(to) => vec![keys::junction_name(to.slot, volume, death, dir, &name)],
+        };
+        Some(Indexed { volume, is_file, keys })
     }
 
-    let (key, death) = if keys::is_dirent(key) {
-        (Bytes::copy_from_slice(key), snapshot::NONE)
-    } else {
-        keys::past_parts(key).ok()?
-    };
-    let volume = keys::head_volume(&key).ok()?;
-    let (dir, rest) = keys::ino_and_rest(&key).ok()?;
-    let name = Name::parse(keys::name_rest(rest).ok()?.to_vec()).ok()?;
-
-    Some(match dirent {
-        Dirent::Inode { ino, .. } if name.as_bytes() == HISTORY.as_bytes() => {
-            vec![
-                keys::directory_name(volume, ino, death, dir, &name),
-                keys::history_name(volume, ino, death, dir, &name),
-            ]
+    /// A volume whose head has yet to arrive may turn out to be guarded. `known` keeps the answer for each volume.
+    fn is_wanted(&self, view: &dyn View, known: &mut BTreeMap<VolumeId, bool>) -> Result<bool, ViewError> {
+        if !self.is_file {
+            return Ok(true);
         }
-        Dirent::Inode { ino, .. } => vec![keys::directory_name(volume, ino, death, dir, &name)],
-        Dirent::Junction(to) => vec![keys::junction_name(to.slot, volume, death, dir, &name)],
-    })
+        Ok(match known.entry(self.volume) {
+            Entry::Occupied(known) => *known.get(),
+            Entry::Vacant(unknown) => *unknown.insert(match records::get::<Head>(view, &keys::head(self.volume))? {
+                Some(head) => Guard::exists(view, head.space)?,
+                None => true,
+            }),
+        })
+    }
 }
 
-/// Starts the backfill, and runs its first step. For a small group that is all of it.
+/// Starts the backfill of the whole group, and runs its first step. For a small group that is all of it.
 pub(crate) fn begin_backfill(out: &mut Overlay<'_>) -> Result<(), ViewError> {
-    backfill_from(out, &Bytes::new()).map(drop)
+    backfill_from(out, None, &Bytes::new())
 }
 
-/// Runs one step of the backfill. Does nothing once it has ended.
+/// Runs one step of a backfill. Does nothing once all have ended.
 pub(crate) fn backfill(out: &mut Overlay<'_>) -> Result<Outcome, Fail> {
-    let more = match records::get::<Bytes>(out, &keys::name_backfill())? {
-        Some(from) => backfill_from(out, &from)?,
-        None => false,
-    };
-    Ok(Outcome::Stepped { more })
+    if let Some((only, from)) = next_backfill(out)? {
+        backfill_from(out, only, &from)?;
+    }
+    Ok(Outcome::Stepped { more: is_backfilling(out)? })
 }
 
-/// Returns whether entries are left. Those that change meanwhile, on either side of the cursor, are [`update`]'s.
-fn backfill_from(out: &mut Overlay<'_>, from: &Bytes) -> Result<bool, ViewError> {
-    let volumes = machine::volume_list(out)?;
+/// The space of an unfinished backfill, or `None` for that of the group, and its cursor.
+fn next_backfill(view: &dyn View) -> Result<Option<(Option<SpaceId>, Bytes)>, ViewError> {
+    if let Some(from) = records::get(view, &keys::name_backfill())? {
+        return Ok(Some((None, from)));
+    }
+
+    let mut found = None;
+    records::scan(view, keys::file_backfills(), |key, value| {
+        let space = keys::backfilled_space(key).map_err(|err| damaged(key, &err))?;
+        found = Some((Some(space), codec::decode(value).map_err(|err| damaged(key, &err))?));
+        Ok(ControlFlow::Break(()))
+    })?;
+    Ok(found)
+}
+
+/// The entries that change meanwhile, on either side of the cursor, are [`update`]'s.
+fn backfill_from(out: &mut Overlay<'_>, only: Option<SpaceId>, from: &Bytes) -> Result<(), ViewError> {
+    let mut volumes = machine::volume_list(out)?;
+    volumes.retain(|(_, space)| only.is_none_or(|only| only == *space));
     let ranges = volumes.iter().flat_map(|(volume, _)| [keys::all_dirents(*volume), keys::past_dirents(*volume)]);
 
+    let mut wants_files = BTreeMap::new();
     let mut found = Vec::new();
     let mut read = 0;
     let mut next = None;
@@ -203,7 +311,11 @@ fn backfill_from(out: &mut Overlay<'_>, from: &Bytes) -> Result<bool, ViewError>
                 return Ok(ControlFlow::Break(()));
             }
             read += 1;
-            found.extend(index_keys(key, value).into_iter().flatten());
+            if let Some(entry) = Indexed::of(key, value)
+                && entry.is_wanted(out, &mut wants_files)?
+            {
+                found.extend(entry.keys);
+            }
             Ok(ControlFlow::Continue(()))
         })?;
         if next.is_some() {
@@ -214,9 +326,10 @@ fn backfill_from(out: &mut Overlay<'_>, from: &Bytes) -> Result<bool, ViewError>
     for key in found {
         out.put(key, codec::encode(&true));
     }
+    let cursor = only.map_or_else(keys::name_backfill, keys::file_backfill);
     match &next {
-        Some(next) => out.put(keys::name_backfill(), codec::encode(next)),
-        None => out.remove(keys::name_backfill()),
+        Some(next) => out.put(cursor, codec::encode(next)),
+        None => out.remove(cursor),
     }
-    Ok(next.is_some())
+    Ok(())
 }

@@ -339,23 +339,24 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// Decrements an inode's link count (to 0 for a directory). At 0 it becomes an orphan.
-    pub(crate) fn drop_link(&mut self, ino: Ino, mut inode: Inode) -> Attr {
-        inode.nlink = if inode.kind == Kind::Directory { 0 } else { inode.nlink - 1 };
+    /// Decrements the link count of an inode that has lost `name` in `dir`, to 0 for a directory. At 0 it becomes an
+    /// orphan, and keeps what the policies need to find its open files.
+    pub(crate) fn drop_link(&mut self, dir: Ino, name: &Name, ino: Ino, mut inode: Inode) -> Result<Attr, Fail> {
+        let is_dir = inode.kind == Kind::Directory;
+        inode.nlink = if is_dir { 0 } else { inode.nlink - 1 };
         inode.ctime = self.now;
+
         if inode.nlink == 0 {
+            if (is_dir || inode.parent != dir) && machine::has_level(self.group, FeatureLevel::REFERENCES)? {
+                inode.parent = dir;
+                if is_dir {
+                    inode.target = name.as_bytes().to_vec().into();
+                }
+            }
             self.make_orphan(ino, &inode, true);
         }
         self.put_inode(ino, &inode);
-        self.attr(ino, &inode)
-    }
-
-    /// As [`Tx::drop_link`]. A directory keeps its name, by which the policies of paths still find its open files.
-    pub(crate) fn drop_name(&mut self, name: &Name, ino: Ino, mut inode: Inode) -> Result<Attr, Fail> {
-        if inode.kind == Kind::Directory && machine::has_level(self.group, FeatureLevel::REFERENCES)? {
-            inode.target = name.as_bytes().to_vec().into();
-        }
-        Ok(self.drop_link(ino, inode))
+        Ok(self.attr(ino, &inode))
     }
 
     /// Makes an inode an orphan. `named` is false for an `O_TMPFILE` file, which may still be linked.

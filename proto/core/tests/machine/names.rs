@@ -5,7 +5,7 @@ use weft_core::access::guard::{DirLookup, Judge, Junctions, Subject, VisiblePath
 use weft_core::access::principal::Principal;
 use weft_core::entry::{Command, Cred};
 use weft_core::governance::{Policy, Rules};
-use weft_core::ids::{Ino, SlotId, SpaceId, TenantId, VolumeId};
+use weft_core::ids::{Epoch, Ino, SlotId, SpaceId, TenantId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::STEP_RECORDS;
 use weft_core::namespace::inode::SlotRef;
@@ -257,4 +257,76 @@ fn a_name_is_hidden_from_a_caller_that_may_not_list_its_directory() {
         let found = judging(&group.records, VOLUME, user, uid, |judge| junctions_for(judge, &group.records));
         assert_eq!(found.unwrap(), [expected], "for {user} as uid {uid}");
     }
+}
+
+fn create(group: &mut Group, parent: Ino, text: &str) -> Ino {
+    match group.ask(Op::Create { parent, name: name(text), mode: 0o644, exclusive: true }) {
+        Ok(Outcome::Created { attr, .. }) => attr.ino,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn label(group: &mut Group, dir: Ino) {
+    group.ask(Op::Label { dir, policy: Some("secret".into()), attach: true }).unwrap();
+}
+
+fn ben_reads(group: &Group, volume: VolumeId, epoch: Option<Epoch>, ino: Ino) -> bool {
+    let file = |judge: &Judge<'_>| judge.inspect_at(epoch, ino).unwrap().expect("a file with a name");
+    judging(&group.records, volume, "ben", 0, file).readable
+}
+
+/// Creates a file in `first`, and links it in `last`.
+fn linked(group: &mut Group, text: &str, first: Ino, last: Ino) -> Ino {
+    let ino = create(group, first, text);
+    group.ask(Op::Link { ino, parent: last, name: name(text) }).unwrap();
+    ino
+}
+
+#[test]
+fn an_older_hard_link_is_under_the_policies_of_all_its_directories() {
+    let mut group = raised();
+    let [risk, open] = ["risk", "open"].map(|text| mkdir(&mut group, Ino::ROOT, text, 0o755));
+    let both = linked(&mut group, "both", risk, open);
+    let kept = linked(&mut group, "kept", risk, open);
+    let left = linked(&mut group, "left", open, risk);
+    group.ask(Op::Unlink { parent: open, name: name("kept") }).unwrap();
+    group.ask(Op::Unlink { parent: risk, name: name("left") }).unwrap();
+    let snapshot = take(&mut group, VOLUME, "s");
+    clone_of(&mut group, VOLUME, &snapshot, CLONE).reply.unwrap();
+
+    label(&mut group, risk);
+    for (volume, epoch) in [(VOLUME, None), (VOLUME, Some(snapshot.epoch)), (CLONE, None)] {
+        assert_eq!([both, kept, left].map(|ino| ben_reads(&group, volume, epoch, ino)), [false, false, true]);
+    }
+
+    group.ask(Op::Unlink { parent: risk, name: name("both") }).unwrap();
+    assert!(ben_reads(&group, VOLUME, None, both));
+    assert!(!ben_reads(&group, VOLUME, Some(snapshot.epoch), both) && !ben_reads(&group, CLONE, None, both));
+
+    let removed = group.ask(Op::Unlink { parent: risk, name: name("kept") });
+    assert!(matches!(&removed, Ok(Outcome::Removed { attr }) if attr.parent == risk), "{removed:?}");
+    assert_derived(&group);
+}
+
+#[test]
+fn until_a_guarded_space_is_indexed_a_missing_name_denies() {
+    let mut group = raised();
+    let [many, risk, open, other] =
+        ["many", "risk", "open", "other"].map(|text| mkdir(&mut group, Ino::ROOT, text, 0o755));
+    for nth in 0..STEP_RECORDS {
+        create(&mut group, many, &format!("a{nth}"));
+    }
+    let files =
+        [create(&mut group, open, "plain"), linked(&mut group, "a", risk, open), linked(&mut group, "b", other, open)];
+
+    label(&mut group, risk);
+    assert!(names::is_backfilling(&group.records).unwrap() && names::is_complete(&group.records).unwrap());
+    assert_eq!(files.map(|ino| ben_reads(&group, VOLUME, None, ino)), [true, false, false]);
+
+    run_steps(&mut group, &Step::IndexNames);
+    assert_eq!(files.map(|ino| ben_reads(&group, VOLUME, None, ino)), [true, false, true]);
+    assert_derived(&group);
+
+    run_steps(&mut group, &Step::DropVolume { volume: VOLUME });
+    assert_eq!(index(&group), Vec::<Bytes>::new());
 }

@@ -6,8 +6,6 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use bytes::Bytes;
-
 use super::place::Policies;
 use super::{Judge, Target, path_of, seen, split};
 use crate::governance::audit::{Ancestry, MAX_TEXT};
@@ -32,9 +30,7 @@ const GENERATION: usize = 16 << 10;
 pub struct PlaceMemory {
     removed: Recent<(VolumeId, Ino), Arc<FormerDir>>,
     /// The entry by which a file was last found outside its parent.
-    pub(super) links: Recent<(VolumeId, Option<Epoch>, Ino), (Ino, Name)>,
-    /// The key at which the last search for such an entry ended.
-    pub(super) searched: Recent<VolumeId, Bytes>,
+    links: Recent<(VolumeId, Option<Epoch>, Ino), (Ino, Name)>,
 }
 
 /// The directories that a mutation may remove.
@@ -248,7 +244,7 @@ fn replaced_entry(op: &Op) -> Option<(Ino, &Name)> {
 }
 
 /// A generational cache: the newer map first.
-pub(super) struct Recent<K, V>(Mutex<[BTreeMap<K, V>; 2]>);
+struct Recent<K, V>(Mutex<[BTreeMap<K, V>; 2]>);
 
 impl<K, V> Default for Recent<K, V> {
     fn default() -> Self {
@@ -257,7 +253,7 @@ impl<K, V> Default for Recent<K, V> {
 }
 
 impl<K: Ord, V: Clone> Recent<K, V> {
-    pub(super) fn insert(&self, key: K, value: V) {
+    fn insert(&self, key: K, value: V) {
         let mut maps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if maps[0].len() >= GENERATION {
             maps.swap(0, 1);
@@ -266,7 +262,7 @@ impl<K: Ord, V: Clone> Recent<K, V> {
         maps[0].insert(key, value);
     }
 
-    pub(super) fn get(&self, key: &K) -> Option<V> {
+    fn get(&self, key: &K) -> Option<V> {
         let maps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         maps.iter().find_map(|map| map.get(key)).cloned()
     }

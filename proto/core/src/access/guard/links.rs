@@ -1,98 +1,83 @@
-//! Places a hard link from before the guard that has outlived the name in its recorded parent.
+//! Places a file by the names that it has. They are all in its recorded parent, unless it was linked before the guard.
 
-use std::ops::ControlFlow;
-
-use super::open_files::reaches_root;
-use super::{Judge, PlaceMemory, Target};
-use crate::ids::{Epoch, Ino, VolumeId};
-use crate::keys;
+use super::place::{Place, names_in};
+use super::{Judge, Target};
+use crate::ids::{Ino, VolumeId};
+use crate::level::FeatureLevel;
+use crate::machine;
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, Inode, Kind};
 use crate::namespace::labels::ancestry;
-use crate::namespace::records;
+use crate::namespace::{names, records};
 use crate::view::View;
 
-/// The directory entries that one search reads.
-const MAX_SEARCHED: usize = 1 << 20;
-
 impl Judge<'_> {
-    /// As [`ancestry`], but through a name that the file still has, if its recorded parent is known to have none.
-    pub(super) fn named_ancestry(
+    /// An inode under the policies of every directory that has a name for it.
+    pub(super) fn place_by_names(&self, layers: &dyn View, volume: VolumeId, target: &Target) -> Result<Place, Fail> {
+        let chain = ancestry(layers, volume, target.ino)?;
+        let file = chain[0].clone();
+
+        let Some(mut dirs) = self.dirs_of(layers, volume, target, &file.1)? else {
+            let place = self.place_along(layers, volume, target, chain)?;
+            return Ok(Place { is_linked_elsewhere: true, ..self.under_all(place)? });
+        };
+        if dirs == [file.1.parent] {
+            return self.place_along(layers, volume, target, chain);
+        }
+
+        let place_through = |dir: Ino| {
+            let chain = std::iter::once(file.clone()).chain(ancestry(layers, volume, dir)?).collect();
+            self.place_along(layers, volume, target, chain)
+        };
+        dirs.sort_by_key(|dir| *dir != file.1.parent);
+
+        let mut place = Place { is_linked_elsewhere: true, ..place_through(dirs[0])? };
+        for dir in &dirs[1..] {
+            place.absorb(place_through(*dir)?);
+        }
+        Ok(place)
+    }
+
+    /// At least one directory; `None` if the index has yet to reach one of the names.
+    fn dirs_of(
         &self,
         layers: &dyn View,
         volume: VolumeId,
-        epoch: Option<Epoch>,
-        ino: Ino,
-    ) -> Result<Vec<(Ino, Inode)>, Fail> {
-        let mut chain = ancestry(layers, volume, ino)?;
-        let file = &chain[0].1;
-        let Some(memory) = self.memory else { return Ok(chain) };
+        target: &Target,
+        file: &Inode,
+    ) -> Result<Option<Vec<Ino>>, Fail> {
         if file.kind == Kind::Directory || file.nlink == 0 {
-            return Ok(chain);
+            return Ok(Some(vec![file.parent]));
         }
 
-        // With several names, one may be in the parent.
-        let has_parent = reaches_root(&chain) && chain[1].1.nlink > 0;
-        if has_parent && file.nlink > 1 {
-            return Ok(chain);
-        }
-
-        let target = Target { epoch, ino, name: None };
-        let entry = Dirent::Inode { ino, kind: file.kind };
-        let dir = match memory.link_to(volume, &target) {
-            Some((dir, name)) if records::dirent(layers, volume, dir, &name)? == Some(entry) => Some(dir),
-            _ if has_parent => None,
-            // It was opened under another leader, or has been forgotten.
-            _ => search(layers, volume, &target, entry, memory)?,
+        let entry = Dirent::Inode { ino: target.ino, kind: file.kind };
+        let is_only_name = |dir: Ino, name: &Name| -> Result<bool, Fail> {
+            Ok(file.nlink == 1 && records::dirent(layers, volume, dir, name)? == Some(entry))
         };
-
-        if let Some(dir) = dir {
-            chain.truncate(1);
-            chain.extend(ancestry(layers, volume, dir)?);
+        if let Some(name) = self.index()?.hint(target.ino)
+            && is_only_name(file.parent, &name)?
+        {
+            return Ok(Some(vec![file.parent]));
         }
-        Ok(chain)
-    }
-}
 
-/// Finds a directory that has `entry`. It begins where the last search ended, so that a tree is read once for all its files.
-fn search(
-    layers: &dyn View,
-    volume: VolumeId,
-    target: &Target,
-    entry: Dirent,
-    memory: &PlaceMemory,
-) -> Result<Option<Ino>, Fail> {
-    let all = keys::all_dirents(volume);
-    let start = memory.searched.get(&volume).unwrap_or_else(|| all.start.clone());
-
-    let mut left = MAX_SEARCHED;
-    let mut found = None;
-    for range in [start.clone()..all.end, all.start..start] {
-        if range.is_empty() {
-            continue;
+        let found = names::of_file(layers, volume, target.ino, file)?;
+        if let Some(name) = found.get(&file.parent) {
+            self.index()?.set_hint(target.ino, name.clone());
         }
-        records::scan(layers, range, |key, value| {
-            left -= 1;
-            let is_wanted = records::born::<Dirent>(key, value)? == entry;
-            if is_wanted {
-                let (dir, rest) = keys::ino_and_rest(key).map_err(|err| records::damaged(key, &err))?;
-                let name = keys::name_rest(rest).map_err(|err| records::damaged(key, &err))?;
-                found = Some((dir, name.to_vec()));
-            }
+        if !found.is_empty() && (file.nlink == 1 || names::has_all_files(self.view, volume)?) {
+            return Ok(Some(found.into_keys().collect()));
+        }
 
-            if is_wanted || left == 0 {
-                memory.searched.insert(volume, key.to_vec().into());
-                return Ok(ControlFlow::Break(()));
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
-        if found.is_some() || left == 0 {
-            break;
+        if !machine::has_level(self.view, FeatureLevel::REFERENCES)?
+            || names_in(layers, volume, file.parent, target.ino)?.len() == file.nlink as usize
+        {
+            return Ok(Some(vec![file.parent]));
+        }
+
+        match self.memory.and_then(|memory| memory.link_to(volume, target)) {
+            Some((dir, name)) if is_only_name(dir, &name)? => Ok(Some(vec![dir])),
+            _ => Ok(None),
         }
     }
-
-    let Some((dir, name)) = found else { return Ok(None) };
-    memory.links.insert((volume, target.epoch, target.ino), (dir, Name::parse(name)?));
-    Ok(Some(dir))
 }

@@ -1,8 +1,8 @@
 //! The checks of a guarded space, which a group's leader makes before it proposes a mutation or answers a query.
 //!
 //! A request names inodes by number. The leader follows their parents up to the root, so a number gives no more than a
-//! path: every directory on the way must be searchable, and every policy on the way must allow the request. For that to
-//! be exact, all hard links of a file are in one directory.
+//! path: every directory on the way must be searchable, and every policy on the way must allow the request. New hard
+//! links stay in their file's directory, and [older ones](links) bring the policies of all theirs.
 
 mod below;
 mod callers;
@@ -139,6 +139,8 @@ pub struct Judge<'a> {
     is_old_client: bool,
     /// The directories that the request moves away from the paths that govern them.
     moved: Vec<Bound>,
+    /// The request is about a live file that may have a name outside its recorded parent.
+    is_linked_elsewhere: bool,
     /// For the audit trail.
     pub notes: Vec<Note>,
     /// The caller opens a file that it may not read, so the answer must have no extents.
@@ -183,6 +185,7 @@ impl<'a> Judge<'a> {
             strict: &[],
             is_old_client: false,
             moved: Vec::new(),
+            is_linked_elsewhere: false,
             notes: Vec::new(),
             withhold_data: false,
         }
@@ -246,6 +249,7 @@ impl<'a> Judge<'a> {
     /// An inode that the caller's ids reach by some path.
     fn reach(&mut self, epoch: Option<Epoch>, ino: Ino) -> Result<Place, Fail> {
         let place = self.place(epoch, ino)?;
+        self.is_linked_elsewhere = place.is_linked_elsewhere && epoch.is_none();
         if place.is_reachable(self.subject.cred) { Ok(place) } else { Err(self.deny(&place, Right::Read, "")) }
     }
 

@@ -15,7 +15,7 @@ use crate::namespace::bindings::Bound;
 use crate::namespace::clone;
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
-use crate::namespace::inode::Dirent;
+use crate::namespace::inode::{Dirent, Inode};
 use crate::namespace::labels::{Guard, ancestry};
 use crate::namespace::query::Query;
 use crate::namespace::{names, records, snapshot};
@@ -54,14 +54,14 @@ pub(super) fn names_to(view: &dyn View, volume: VolumeId, ino: Ino) -> Result<Ve
 fn search_path(view: &dyn View, volume: VolumeId, ino: Ino, limit: usize) -> Result<Vec<Name>, Fail> {
     let chain = ancestry(view, volume, ino)?;
     let below_root = chain.iter().rev().filter(|(ino, _)| *ino != Ino::ROOT);
-    below_root.map(|(ino, inode)| name_of(view, volume, inode.parent, *ino, limit)).collect()
+    let name = |(ino, inode): &(Ino, Inode)| match names::name_in_parent(view, volume, *ino, inode)? {
+        Some(name) => Ok(name),
+        None => search_name(view, volume, inode.parent, *ino, limit),
+    };
+    below_root.map(name).collect()
 }
 
-fn name_of(view: &dyn View, volume: VolumeId, dir: Ino, wanted: Ino, mut left: usize) -> Result<Name, Fail> {
-    if let Some(name) = names::name_of(view, volume, dir, wanted)? {
-        return Ok(name);
-    }
-
+fn search_name(view: &dyn View, volume: VolumeId, dir: Ino, wanted: Ino, mut left: usize) -> Result<Name, Fail> {
     let mut name = format!("#{wanted}").into_bytes();
     records::scan(view, keys::dirents(volume, dir, None), |key, value| {
         if matches!(records::born(key, value)?, Dirent::Inode { ino, .. } if ino == wanted) {

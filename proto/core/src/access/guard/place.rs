@@ -37,9 +37,34 @@ pub(super) struct Place {
     pub(super) ways: Vec<usize>,
     /// Those of the directories of `chain`.
     pub(super) restrictions: Vec<(Ino, Restriction)>,
+    /// It is a file that may have a name outside its recorded parent.
+    pub(super) is_linked_elsewhere: bool,
 }
 
 impl Place {
+    fn ungoverned(target: &Target, chain: Vec<(Ino, Inode)>) -> Place {
+        Place {
+            target: target.clone(),
+            chain,
+            policies: Policies::new(),
+            above: Policies::new(),
+            ways: Vec::new(),
+            restrictions: Vec::new(),
+            is_linked_elsewhere: false,
+        }
+    }
+
+    /// Adds what governs another place of the same inode.
+    pub(super) fn absorb(&mut self, other: Place) {
+        self.policies.extend(other.policies);
+        self.above.extend(other.above);
+        for each in other.restrictions {
+            if !self.restrictions.contains(&each) {
+                self.restrictions.push(each);
+            }
+        }
+    }
+
     pub(super) fn inode(&self) -> &Inode {
         &self.chain[0].1
     }
@@ -115,14 +140,11 @@ impl Judge<'_> {
         let now = seen(self.view, self.volume, None)?;
         for (at, then) in &place.chain {
             if records::inode_if(&now, self.volume, *at)?.is_some_and(|is| is.nlink > 0 && is.btime == then.btime) {
-                let today = self.place_in(self.volume, None, *at)?;
-                place.above.extend(if *at == ino { today.above } else { today.policies.clone() });
-                place.policies.extend(today.policies);
-                for each in today.restrictions {
-                    if !place.restrictions.contains(&each) {
-                        place.restrictions.push(each);
-                    }
+                let mut today = self.place_in(self.volume, None, *at)?;
+                if *at != ino {
+                    today.above.clone_from(&today.policies);
                 }
+                place.absorb(today);
                 break;
             }
         }
@@ -130,23 +152,38 @@ impl Judge<'_> {
     }
 
     pub(super) fn place_in(&self, volume: VolumeId, epoch: Option<Epoch>, ino: Ino) -> Result<Place, Fail> {
-        let layers = seen(self.view, volume, epoch)?;
-        let chain = self.named_ancestry(&layers, volume, epoch, ino)?;
-        let target = Target { epoch, ino, name: None };
+        self.place_by_names(&seen(self.view, volume, epoch)?, volume, &Target { epoch, ino, name: None })
+    }
+
+    /// For an inode that could be under any policy of the volume.
+    pub(super) fn under_all(&self, mut place: Place) -> Result<Place, Fail> {
+        place.policies = self.all_policies()?;
+        place.above.clone_from(&place.policies);
+        place.restrictions.push((Ino::ROOT, self.all_inherited()?));
+        Ok(place)
+    }
+
+    /// What governs the first inode of `chain` by way of the others.
+    pub(super) fn place_along(
+        &self,
+        layers: &dyn View,
+        volume: VolumeId,
+        target: &Target,
+        chain: Vec<(Ino, Inode)>,
+    ) -> Result<Place, Fail> {
+        let Target { epoch, ino, .. } = *target;
         let mut restrictions = self.restrictions_of(&chain)?;
-        restrictions.extend(self.of_version_file(&layers, volume, &chain)?);
+        restrictions.extend(self.of_version_file(layers, volume, &chain)?);
         if let Some(former) = self.memory.and_then(|memory| memory.former_dir(volume, &chain)) {
             // Policies may have been attached above it since.
-            let survivor = self.place_in(volume, epoch, former.survivor(&layers, volume)?)?;
+            let survivor = self.place_in(volume, epoch, former.survivor(layers, volume)?)?;
             let policies = &former.policies | &survivor.policies;
             restrictions.extend(former.restrictions.iter().cloned().chain(survivor.restrictions));
-            return Ok(Place { target, chain, above: policies.clone(), policies, ways: Vec::new(), restrictions });
+            return Ok(Place { above: policies.clone(), policies, restrictions, ..Place::ungoverned(target, chain) });
         }
         if chain.last().is_none_or(|(top, _)| *top != Ino::ROOT) {
-            // Its directory is gone, and could have been under any of them.
-            let policies = self.all_policies()?;
-            restrictions.push((Ino::ROOT, self.all_inherited()?));
-            return Ok(Place { target, chain, above: policies.clone(), policies, ways: Vec::new(), restrictions });
+            // Its directory is gone.
+            return self.under_all(Place { restrictions, ..Place::ungoverned(target, chain) });
         }
 
         let index = self.index()?;
@@ -158,7 +195,7 @@ impl Judge<'_> {
         for (depth, (at, inode)) in chain.iter().rev().enumerate() {
             ways.retain(|run| !run.is_empty());
             if depth > 0 && !ways.is_empty() {
-                let step = Step { view: &layers, volume, index, dir: &chain[chain.len() - depth], depth: depth - 1 };
+                let step = Step { view: layers, volume, index, dir: &chain[chain.len() - depth], depth: depth - 1 };
                 ways = step.follow(&ways, *at, inode)?;
             }
 
@@ -176,7 +213,7 @@ impl Judge<'_> {
         }
 
         let ways = ways.into_iter().flatten().filter(|way| own(way).is_some()).copied().collect();
-        Ok(Place { target, chain, policies, above, ways, restrictions })
+        Ok(Place { policies, above, ways, restrictions, ..Place::ungoverned(target, chain) })
     }
 
     /// The bound paths that lead through an entry of a directory, each with the rest of it after that entry.
@@ -258,7 +295,7 @@ impl<'a> Step<'a, '_> {
                 }
             }
         } else {
-            names = self.scan_for(ino)?;
+            names = names_in(self.view, self.volume, self.dir.0, ino)?;
         }
 
         if has_one_name && let [name] = &names[..] {
@@ -271,19 +308,19 @@ impl<'a> Step<'a, '_> {
         let entry = records::dirent(self.view, self.volume, self.dir.0, name)?;
         Ok(matches!(entry, Some(Dirent::Inode { ino, .. }) if ino == wanted))
     }
+}
 
-    /// All names that an inode has in the directory.
-    fn scan_for(&self, wanted: Ino) -> Result<Vec<Name>, Fail> {
-        let mut names = Vec::new();
-        records::scan(self.view, keys::dirents(self.volume, self.dir.0, None), |key, value| {
-            if matches!(records::born(key, value)?, Dirent::Inode { ino, .. } if ino == wanted) {
-                let name = keys::ino_and_rest(key).and_then(|(_, rest)| keys::name_rest(rest));
-                names.push(name.map_err(|err| records::damaged(key, &err))?.to_vec());
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
-        Ok(names.into_iter().map(Name::parse).collect::<Result<_, _>>()?)
-    }
+/// All names that an inode has in a directory.
+pub(super) fn names_in(view: &dyn View, volume: VolumeId, dir: Ino, wanted: Ino) -> Result<Vec<Name>, Fail> {
+    let mut names = Vec::new();
+    records::scan(view, keys::dirents(volume, dir, None), |key, value| {
+        if matches!(records::born(key, value)?, Dirent::Inode { ino, .. } if ino == wanted) {
+            let name = keys::ino_and_rest(key).and_then(|(_, rest)| keys::name_rest(rest));
+            names.push(name.map_err(|err| records::damaged(key, &err))?.to_vec());
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(names.into_iter().map(Name::parse).collect::<Result<_, _>>()?)
 }
 
 /// The last inode on a path from `dir`, and whether that is the path's end.

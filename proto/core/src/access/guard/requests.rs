@@ -27,11 +27,17 @@ impl<'a> Judge<'a> {
     }
 
     /// Notes each file whose contents are in the answer to an allowed query, and removes those that have policies
-    /// beyond their directory's.
+    /// beyond their directory's. A file that is linked elsewhere gets no parent, whose lease would not end with its rights.
     ///
     /// # Errors
     /// The store failed.
     pub fn screen_files(&mut self, query: &Query, answer: &mut Answer) -> Result<(), ViewError> {
+        if let Answer::Attr(attr) | Answer::Map { attr, .. } = answer
+            && self.is_linked_elsewhere
+        {
+            attr.parent = Ino(0);
+        }
+
         let Answer::Contents { files, .. } = answer else { return Ok(()) };
         let (epoch, query) = match query {
             Query::At { epoch, query } => (Some(*epoch), &**query),
@@ -48,8 +54,8 @@ impl<'a> Judge<'a> {
             for (attr, extents) in all {
                 let has_moved = epoch.is_some()
                     && records::inode_if(&now, self.volume, attr.ino)?.is_some_and(|file| file.parent != *dir);
-                // A hard link from before the guard is governed by another directory.
-                if !(may_differ || has_moved || attr.parent != *dir)
+                // A hard link from before the guard may be governed by another directory.
+                if !(may_differ || has_moved || attr.parent != *dir || attr.nlink > 1)
                     || self.place(epoch, attr.ino)?.deciding(Read).is_subset(&place.deciding(Read))
                 {
                     files.push((attr, extents));
@@ -342,7 +348,7 @@ impl<'a> Judge<'a> {
         let file = self.reach(None, ino)?;
         match file.inode() {
             inode if inode.kind == Kind::Directory => Ok(()),
-            inode if inode.parent == parent => self.check_stays_governed(&file, &dir),
+            _ if file.chain.get(1).is_some_and(|(above, _)| *above == parent) => self.check_stays_governed(&file, &dir),
             inode if inode.nlink > 0 => Err(Refusal::CrossVolume.into()),
             _ => self.require_open(&file, Write).and_then(|()| self.check_stays_governed(&file, &dir)),
         }

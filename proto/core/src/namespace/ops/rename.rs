@@ -84,7 +84,7 @@ pub(super) fn rename(
             moved_to(tx, other, there, parent);
             None
         }
-        Some((other, there)) => Some(Box::new(tx.drop_name(new_name, other, there)?)),
+        Some((other, there)) => Some(Box::new(tx.drop_link(new_parent, new_name, other, there)?)),
         None => None,
     };
     Ok(Outcome::Renamed { attr, replaced })

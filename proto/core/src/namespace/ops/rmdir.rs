@@ -18,7 +18,7 @@ pub(super) fn rmdir(tx: &mut Tx<'_>, parent: Ino, name: &Name) -> Result<Outcome
         return Err(Refusal::NotEmpty { ino }.into());
     }
     tx.remove_name(parent, name, Dirent::Inode { ino, kind: Kind::Directory })?;
-    Ok(Outcome::Removed { attr: tx.drop_name(name, ino, inode)? })
+    Ok(Outcome::Removed { attr: tx.drop_link(parent, name, ino, inode)? })
 }
 
 /// A failure leaves no change. The condition comes last, so that it tells nothing to a caller who could not remove it.

@@ -54,7 +54,7 @@ pub(super) fn switch(tx: &mut Tx<'_>, switch: &Switch) -> Result<Outcome, Fail> 
         let [old, new] = [&old, &new].map(|entry| entry.as_ref().map(|(ino, inode)| (*ino, inode)));
         ledger::append(tx, *parent, Some(Change { name, old, new }), note)?;
     }
-    let replaced = old.map(|(ino, inode)| tx.drop_link(ino, inode));
+    let replaced = old.map(|(ino, inode)| tx.drop_link(*parent, name, ino, inode)).transpose()?;
     let Some((ino, inode)) = new else {
         return replaced.map(|attr| Outcome::Removed { attr }).ok_or_else(|| Refusal::NoEntry.into());
     };

@@ -14,5 +14,5 @@ pub(super) fn unlink(tx: &mut Tx<'_>, parent: Ino, name: &Name) -> Result<Outcom
         return Err(Refusal::IsDirectory { ino }.into());
     }
     tx.remove_name(parent, name, Dirent::Inode { ino, kind: inode.kind })?;
-    Ok(Outcome::Removed { attr: tx.drop_link(ino, inode) })
+    Ok(Outcome::Removed { attr: tx.drop_link(parent, name, ino, inode)? })
 }
