@@ -104,18 +104,21 @@ fn parse_points(table: &[u8]) -> Vec<PathBuf> {
     found
 }
 
-/// A local input, and the readable directories below it.
-pub(crate) async fn directories(top: &Path) -> Result<Vec<PathBuf>> {
+/// What has policies in a local input: itself, and below it the readable directories and the files with several links.
+pub(crate) async fn governed_paths(top: &Path) -> Result<Vec<PathBuf>> {
     let top = top.to_path_buf();
     blocking(move || {
         let mut found = vec![top.clone()];
         let mut left = vec![top.clone()];
         while let Some(dir) = left.pop() {
             let skipped = [ErrorKind::PermissionDenied, ErrorKind::NotFound, ErrorKind::NotADirectory];
-            match subdirectories(&dir) {
+            match directories_and_links(&dir) {
                 Err(error) if skipped.contains(&error.kind()) => continue,
                 Err(source) => return Err(Error::Local { path: dir, source }),
-                Ok(below) => left.extend(below),
+                Ok((dirs, links)) => {
+                    left.extend(dirs);
+                    found.extend(links);
+                }
             }
 
             if dir != top {
@@ -127,15 +130,17 @@ pub(crate) async fn directories(top: &Path) -> Result<Vec<PathBuf>> {
     .await
 }
 
-fn subdirectories(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
+fn directories_and_links(dir: &Path) -> io::Result<(Vec<PathBuf>, Vec<PathBuf>)> {
+    let (mut dirs, mut links) = (Vec::new(), Vec::new());
     for entry in dir.read_dir()? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            found.push(entry.path());
+            dirs.push(entry.path());
+        } else if entry.metadata().is_ok_and(|file| file.is_file() && file.nlink() > 1) {
+            links.push(entry.path());
         }
     }
-    Ok(found)
+    Ok((dirs, links))
 }
 
 fn check_not_strict(path: &Path) -> Result<()> {

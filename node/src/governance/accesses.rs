@@ -56,7 +56,7 @@ impl Request<'_> {
         Refusal::check_size("the list of reads", reads.len() as u64, MAX_BATCH as u64)?;
         self.enforcer.reporter.check_room()?;
 
-        let all = |judge: &mut Judge<'_>| -> Result<Vec<Option<Note>>, ViewError> {
+        let all = |judge: &mut Judge<'_>| -> Result<Vec<Vec<Note>>, ViewError> {
             reads.iter().map(|(dir, ino)| judge.reported_read(epoch, *dir, *ino)).collect()
         };
         let notes = group.read(|view| self.judging(view, cred, all)).await?;
@@ -76,15 +76,17 @@ impl Request<'_> {
     ) -> Result<(), Refusal> {
         self.enforcer.reporter.check_room()?;
 
-        let find = |judge: &mut Judge<'_>| -> Result<Result<Option<Note>, Refusal>, ViewError> {
+        let find = |judge: &mut Judge<'_>| -> Result<Result<Vec<Note>, Refusal>, ViewError> {
             if judge.is_untraceable(epoch, ino, is_sealed)? {
                 return Ok(Err(Refusal::NoInode { volume: self.volume, ino }));
             }
             judge.reported_read(epoch, dir, ino).map(Ok)
         };
         let found = group.read(|view| self.judging(view, cred, find)).await??;
-        let Some(note) = found else { return Ok(()) };
-        self.note(group, &note);
+        if found.is_empty() {
+            return Ok(());
+        }
+        found.iter().for_each(|note| self.note(group, note));
 
         // The record has its path from a later view.
         if group.read_local(|view| self.judging(view, cred, |judge| judge.is_untraceable(epoch, ino, is_sealed)))? {
@@ -103,7 +105,9 @@ impl Request<'_> {
         let source = self.for_volume(volume);
         match group.read_local(|view| source.judging(view, &Cred::root(), |judge| judge.reported_read(epoch, ino, ino)))
         {
-            Ok(Some(note)) if !source.is_upload_part(group, &note) => source.note(group, &note),
+            Ok(notes) if notes.iter().any(|note| !source.is_upload_part(group, note)) => {
+                notes.iter().for_each(|note| source.note(group, note));
+            }
             Ok(_) => return Ok(()),
             Err(refusal) => return Err(Refusal::Unknown { why: format!("the copy is not audited yet: {refusal}") }),
         }
@@ -226,8 +230,7 @@ impl Request<'_> {
             Some(version) if note.policies.is_empty() => version,
             _ => (facts.parent.unwrap_or(*ino), 1),
         };
-        let linked_in = self.enforcer.places.link_to(self.volume, &note.target).map(|(other, _)| other.0);
-        let directory = fingerprint((scope, dir.0, linked_in, facts.parent.is_some()));
+        let directory = fingerprint((scope, dir.0, facts.parent.is_some()));
         let access = Access {
             stream: (self.user.id, self.volume, action, note.policies.clone()),
             path: fingerprint((scope, ino.0, name.as_ref().map(|name| name.as_bytes()), note.right == Right::Read)),

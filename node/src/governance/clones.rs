@@ -1,13 +1,16 @@
-//! Finds the policies that the tables of a new clone need, because they have been renamed in its origin since the snapshot.
+//! Finds the policies that a new clone needs for the tables, directories and files that have moved in its origin since the
+//! snapshot.
 
 use std::collections::BTreeSet;
 
+use weft_core::access::guard::MovedSearch;
 use weft_core::access::guard::moved_tables::{MissingPolicy, TableComparison, attachments_at};
 use weft_core::access::guard::tables::{self, TableLink, TableSearch};
 use weft_core::entry::Command;
 use weft_core::governance::audit::Event;
 use weft_core::ids::{Epoch, VolumeId};
 use weft_core::level::FeatureLevel;
+use weft_core::namespace::bindings::Bound;
 use weft_core::namespace::clone::{GovernedClone, Origin};
 use weft_core::namespace::restrictions::space_of;
 use weft_core::namespace::step::Step;
@@ -23,34 +26,51 @@ impl Enforcer {
     /// The command that creates a clone's records.
     pub(crate) async fn plan_clone(&self, group: &Group, clone: &Volume, from: Origin) -> Result<Command, Refusal> {
         let plain = Command::CloneVolume { volume: clone.id, from };
-        let has_governed_tables = self.key_store.is_some() && group.cluster_level() >= FeatureLevel::REFERENCES;
-        if !has_governed_tables || group.read(|view| space_of(view, clone.id)).await?.is_some() {
+        let may_have_policies = self.key_store.is_some() && group.cluster_level() >= FeatureLevel::REFERENCES;
+        if !may_have_policies || group.read(|view| space_of(view, clone.id)).await?.is_some() {
             return Ok(plain);
         }
 
-        let missing = missing_policies(group, from).await?;
-        if missing.is_empty() {
+        let mut needed = Vec::new();
+        for missing in missing_policies(group, from).await? {
+            needed.push((missing.bound()?, missing.dir, format!("the table {}", missing.table)));
+        }
+        let tables = needed.len();
+        for (path, bound) in moved(group, from).await? {
+            if !needed[..tables].iter().any(|(known, at, _)| *at == path && known.policy() == bound.policy()) {
+                needed.push((bound, path, "data from here".into()));
+            }
+        }
+        if needed.is_empty() {
             return Ok(plain);
         }
-        let bounds = missing.iter().map(MissingPolicy::bound).collect::<Result<_, _>>()?;
-        let governed = GovernedClone::new(clone, from, bounds);
+
+        let governed = GovernedClone::new(clone, from, needed.iter().map(|(bound, ..)| bound.clone()).collect());
         group.read(|view| governed.check(view)).await??;
 
         // The records come first, because a later leader that finds the clone makes none.
-        for MissingPolicy { table, dir, policy, .. } in missing {
+        for (bound, path, holder) in needed {
             self.reporter.push(Event {
                 time_ms: self.clock.now().millis(),
                 tenant: clone.tenant,
                 action: "policy-attached".into(),
                 volume: clone.id,
-                path: dir,
-                detail: format!("policy {policy}, which the table {table} has in the origin of this clone"),
+                path,
+                detail: format!("policy {}, which {holder} has in the origin of this clone", bound.policy()),
                 ..Event::default()
             });
         }
         self.reporter.flush().await?;
         Ok(Command::Step(Step::CloneGoverned(Box::new(governed))))
     }
+}
+
+async fn moved(group: &Group, from: Origin) -> Result<Vec<(String, Bound)>, Refusal> {
+    let mut search = MovedSearch::new(from.volume, from.epoch);
+    while group.query(|view| search.step(view)).await?? {
+        tokio::task::yield_now().await;
+    }
+    Ok(search.finish())
 }
 
 async fn missing_policies(group: &Group, from: Origin) -> Result<BTreeSet<MissingPolicy>, Refusal> {

@@ -211,7 +211,6 @@ impl Request<'_> {
         };
         if let Ok(answer) = &mut answer {
             judge.screen_files(query, answer)?;
-            self.enforcer.places.note_links(self.volume, query, answer);
         }
         self.classify_query(query, &mut judge.notes);
         Ok((answer, Some(Verdict { space, notes: judge.notes, withhold_data: judge.withhold_data })))
@@ -477,10 +476,10 @@ impl Request<'_> {
 
     /// Audits the accesses of a request that went ahead, and its denial by a policy or by permissions.
     pub(crate) fn audit(&self, group: &Group, notes: &[Note], about: Option<(Target, Right)>, error: Option<&Refusal>) {
-        let denial = notes.iter().find(|note| note.action == action::DENIED);
-        match (error, denial) {
+        let denials = notes.iter().filter(|note| note.action == action::DENIED);
+        match (error, denials.clone().next()) {
             (None, _) => notes.iter().for_each(|note| self.note(group, note)),
-            (Some(Refusal::Denied), Some(denial)) => self.note(group, denial),
+            (Some(Refusal::Denied), Some(_)) => denials.for_each(|note| self.note(group, note)),
             (Some(Refusal::Denied), None) => {
                 if let Some((target, right)) = about {
                     self.note(group, &Note { target, right, action: action::DENIED, policies: String::new() });

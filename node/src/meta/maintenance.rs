@@ -179,6 +179,8 @@ fn batch_orphans(orphans: Vec<(VolumeId, Ino)>) -> impl Iterator<Item = Step> {
 async fn take(group: &Group, step: Step) -> Result<(), Refusal> {
     let limit = match &step {
         Step::ReapOrphans { inos, .. } => MAX_STEPS_PER_INODE * inos.len(),
+        // Requests may be waiting for it.
+        Step::IndexNames => 8 * MAX_STEPS_PER_INODE,
         _ => MAX_STEPS_PER_INODE,
     };
     let mut claim = group.claims().begin();

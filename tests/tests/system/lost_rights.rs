@@ -249,3 +249,52 @@ fn an_older_hard_link_is_governed_by_the_name_that_is_left() {
     cluster.shell().run("weft policy set data --read r:admin");
     wait_for("the denial", || [&file, &replaced].iter().all(|file| file.read_at(&mut [0], 0).is_err()));
 }
+
+#[test]
+#[ignore = "system tier: needs a mount"]
+fn older_hard_links_are_published_audited_and_reached_by_any_name() {
+    let mut cluster = Cluster::start_secure(1);
+    let own = cluster.mount();
+    let admin = cluster.shell().with("M", &own.path);
+    admin.run(
+        "for user in anna intern; do weft user add $user --uids '*' --gids '*' --out $user; done
+         weft volume create v; mkdir -p $M/v/{secret,open,stage,twin}; mkdir -m 700 $M/v/private
+         echo rows | tee $M/v/{secret,open,stage}/f; cp -al $M/v/secret $M/v/copy
+         ln $M/v/open/f $M/v/private; ln $M/v/stage/f $M/v/twin; weft sync $M; weft snapshot create v@s
+         weft policy create p --read 'r:admin | u:anna' --write r:admin; weft policy attach p /v/secret
+         setpriv --reuid 4242 --regid 4242 --clear-groups cat $M/v/open/f
+         weft cat /v/secret/f --credential anna",
+    );
+    wait_for("the read", || admin.run("weft audit --user anna --path /v/secret").contains(" read "));
+
+    admin.run("weft mv /v/stage /v/secret; rm $M/v/{secret/stage,twin}/f; weft sync $M");
+    admin.fails("weft cat /v/.snapshot/s/twin/f --credential intern", "permission denied");
+
+    admin.fails("weft dataset publish weft:/v/copy /plain", "the source is under policy p");
+    admin.run(
+        "weft policy set p --strict; echo weights >model
+         weft dataset publish weft:/v/copy /v/data; weft model publish model /v/model --input /v/copy",
+    );
+    admin.fails("weft cat /v/data/1/f --credential intern", "permission denied");
+    admin.fails("weft cat /v/model/1/model --credential intern", "permission denied");
+}
+
+#[test]
+fn what_has_moved_under_a_policy_stays_closed_in_a_clone_and_after_a_rollback() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        "weft user add intern --uids '*' --out intern; weft volume create v; mkdir -p t/{secret,dir,few,many}
+         touch t/dir/f t/few/{moved,stayed} t/many/{1..65}; weft put -q -r t /v/t; weft snapshot create v@s
+         weft policy create p --read r:admin --write r:admin; weft policy attach p /v/t/secret
+         weft mv /v/t/dir /v/t/few/moved /v/t/many/{1..65} /v/t/secret
+         weft volume clone v@s c; weft snapshot rollback v@s",
+    );
+
+    for top in ["/c", "/v", "/v/.snapshot/s"] {
+        admin.run(&format!("weft cat {top}/t/few/stayed --credential intern"));
+        for file in ["dir/f", "few/moved", "many/65"] {
+            admin.fails(&format!("weft cat {top}/t/{file} --credential intern"), "permission denied");
+        }
+    }
+}

@@ -118,7 +118,10 @@ impl OriginInodes {
                 is_partial |= answer.as_ref().is_err_and(|error| error.is_denied());
                 // A mount may not have written it back yet, and then names the directories above it too.
                 let Some(attr) = visible(answer)? else { continue };
-                if attr.ino != Ino::ROOT && seen.insert(attr.parent) {
+                // A hard link from before the guard has directories that are not known.
+                if attr.parent == Ino(0) {
+                    is_partial = true;
+                } else if attr.ino != Ino::ROOT && seen.insert(attr.parent) {
                     left.push(attr.parent);
                 }
                 if attr.kind == Kind::Directory {

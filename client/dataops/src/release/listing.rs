@@ -280,6 +280,11 @@ impl Walk<'_> {
             Kind::CharDevice | Kind::BlockDevice => return Err(special("device")),
         };
 
+        // It also has the policies of its other directories.
+        if stat.kind == Kind::File && stat.nlink > 1 {
+            self.note_origin(&path, &stat);
+        }
+
         self.found.push((Entry { path, content }, stat));
         self.check_count(self.found.len())
     }

@@ -41,6 +41,7 @@ pub(crate) struct Stat {
     /// Differs after a write. On this machine, that holds only if the file is not `is_recent`.
     pub(super) revision: [i64; 2],
     pub(super) is_recent: bool,
+    pub(super) nlink: u64,
 }
 
 impl Source {
@@ -176,6 +177,7 @@ impl Stat {
             id: (found.dev(), found.ino()),
             revision: [nanos(found.mtime(), found.mtime_nsec()), nanos(found.ctime(), found.ctime_nsec())],
             is_recent: now_s.saturating_sub(found.ctime()) < RECENT.as_secs() as i64,
+            nlink: found.nlink(),
         }
     }
 
@@ -188,6 +190,7 @@ impl Stat {
             id: (attr.volume.0, attr.ino.0),
             revision: [attr.ino.0 as i64, attr.version as i64],
             is_recent: false,
+            nlink: attr.nlink.into(),
         }
     }
 }

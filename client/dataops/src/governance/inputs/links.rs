@@ -1,5 +1,5 @@
 //! Follows the symbolic links inside an input directory, such as a split that is made of links. The name of an
-//! [`outlying`] table counts as one.
+//! [`outlying`] table counts as one. A file with several hard links passes on the policies of all its directories.
 //!
 //! The search is exhaustive while it can find a further strict policy. Otherwise it only serves the record, and is bounded.
 
@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use weft_client::fs::Fs;
-use weft_client::{Attr, Flags, Kind, Resolved};
+use weft_client::{Attr, Flags, Ino, Kind, Resolved, Volume};
 use weft_core::ids::VolumeId;
 
-use super::{Origins, admits};
+use super::{Origins, admits, batches};
 use crate::error::{At, Error, Result, visible};
 use crate::governance::governance;
 use crate::governance::name_index::admitting;
@@ -29,6 +29,7 @@ const MAX_TARGETS: usize = 64;
 struct Search {
     dirs: Vec<PathBuf>,
     links: Vec<PathBuf>,
+    hard_links: Vec<(Volume, Ino)>,
     /// Junctions can form a cycle.
     entered: HashSet<VolumeId>,
     entry_count: usize,
@@ -75,9 +76,9 @@ impl Origins {
                 continue;
             };
 
-            // The files of one directory have the same policies.
-            let is_dir = found.kind == Kind::Directory;
-            if !seen.insert((volume.id(), volume.epoch().0, is_dir, if is_dir { found.ino } else { found.parent })) {
+            // The files of one directory have the same policies, unless they are linked elsewhere.
+            let is_own = found.kind == Kind::Directory || found.nlink > 1 || found.parent == Ino(0);
+            if !seen.insert((volume.id(), volume.epoch().0, is_own, if is_own { found.ino } else { found.parent })) {
                 continue;
             }
 
@@ -105,6 +106,13 @@ impl Origins {
                 search.dirs.push(PathBuf::from(&target));
             }
             covered.insert(PathBuf::from(target));
+        }
+
+        for batch in batches(search.hard_links, path) {
+            let all = batch.volume.governing(fs.cred(), &batch.inos).await.at(path)?;
+            for governing in all.into_iter().flatten().filter(|governing| admits(&known, governing)) {
+                self.policies.add(fs, &governing, path).await?;
+            }
         }
 
         if search.has_unlisted {
@@ -152,6 +160,10 @@ impl Search {
             if entry.kind() == Kind::Symlink {
                 self.links.push(entry.path().to_path_buf());
             } else if entry.kind() == Kind::File {
+                if visible(entry.metadata().await.map_err(Error::from))?.is_some_and(|file| file.nlink > 1) {
+                    let file = visible(entry.locate().await.map_err(Error::from))?;
+                    self.hard_links.extend(file.map(|file| (file.volume, file.found.ino)));
+                }
                 self.links.extend(outlying::target(fs, &entry.path().to_string_lossy()).await?.map(PathBuf::from));
             } else if entry.kind() == Kind::Directory
                 && let Some(below) = visible(entry.locate().await.map_err(Error::from))?

@@ -1,5 +1,4 @@
-//! Places the files whose parents no longer lead to them: an open file whose directory was removed, and a hard link from
-//! before the guard that has outlived the name in its parent.
+//! Places an open file whose directory was removed.
 //!
 //! Invariant: forgetting grants nothing. A file without a place is under all policies of its volume.
 
@@ -9,14 +8,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use super::place::Policies;
 use super::{Judge, Target, path_of, seen, split};
 use crate::governance::audit::{Ancestry, MAX_TEXT};
-use crate::ids::{Epoch, Ino, VolumeId};
+use crate::ids::{Ino, VolumeId};
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
-use crate::namespace::inode::{Attr, Dirent, Inode, Kind};
+use crate::namespace::inode::{Dirent, Inode, Kind};
 use crate::namespace::labels::ancestry;
 use crate::namespace::op::Op;
-use crate::namespace::query::{Answer, Found, Query};
 use crate::namespace::records;
 use crate::namespace::restrictions::Restriction;
 use crate::refusal::Refusal;
@@ -29,8 +27,6 @@ const GENERATION: usize = 16 << 10;
 #[derive(Default)]
 pub struct PlaceMemory {
     removed: Recent<(VolumeId, Ino), Arc<FormerDir>>,
-    /// The entry by which a file was last found outside its parent.
-    links: Recent<(VolumeId, Option<Epoch>, Ino), (Ino, Name)>,
 }
 
 /// The directories that a mutation may remove.
@@ -82,36 +78,6 @@ impl PlaceMemory {
         Ok(())
     }
 
-    /// Keeps the names that an answer gives to files of other parents.
-    pub fn note_links(&self, volume: VolumeId, query: &Query, answer: &Answer) {
-        let (epoch, query) = match query {
-            Query::At { epoch, query } => (Some(*epoch), &**query),
-            query => (None, query),
-        };
-        let note = |dir: Ino, name: &Name, attr: &Attr| {
-            if attr.kind != Kind::Directory && attr.parent != dir {
-                self.links.insert((volume, epoch, attr.ino), (dir, name.clone()));
-            }
-        };
-
-        match (query, answer) {
-            (Query::Lookup { parent, name }, Answer::Found(Found::Inode(attr))) => note(*parent, name, attr),
-            (_, Answer::Entries { entries, dir, .. }) => {
-                for entry in entries {
-                    if let Some(attr) = &entry.attr {
-                        note(dir.ino, &entry.name, attr);
-                    }
-                }
-            }
-            _ => {}
-        }
-    }
-
-    /// The directory and the name by which a file was last found outside its parent.
-    pub fn link_to(&self, volume: VolumeId, target: &Target) -> Option<(Ino, Name)> {
-        self.links.get(&(volume, target.epoch, target.ino))
-    }
-
     /// The path and the ancestry of a target, for an audit event.
     ///
     /// # Errors
@@ -135,14 +101,10 @@ impl PlaceMemory {
         let layers = seen(view, volume, target.epoch)?;
         let chain = ancestry(&layers, volume, target.ino)?;
         let btime = chain[0].1.btime;
-        if let Some(dir) = self.former_dir(volume, &chain) {
-            return Ok(Some((format!("{}/#{}", dir.path, target.ino), dir.ancestry.clone().child(target.ino, btime))));
-        }
-
-        let Some((ino, name)) = self.link_to(volume, target) else { return Ok(None) };
-        let link = Target { epoch: target.epoch, ino, name: Some(name) };
-        let Some(above) = Ancestry::of(view, volume, &link)? else { return Ok(None) };
-        Ok(Some((path_of(view, volume, &link)?, above.child(target.ino, btime))))
+        let of_file = |dir: Arc<FormerDir>| {
+            (format!("{}/#{}", dir.path, target.ino), dir.ancestry.clone().child(target.ino, btime))
+        };
+        Ok(self.former_dir(volume, &chain).map(of_file))
     }
 
     /// The removed directory of an unlinked file. A released file is placed by its ledger instead.

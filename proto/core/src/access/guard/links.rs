@@ -1,83 +1,122 @@
 //! Places a file by the names that it has. They are all in its recorded parent, unless it was linked before the guard.
 
+use std::collections::BTreeMap;
+
 use super::place::{Place, names_in};
-use super::{Judge, Target};
+use super::{Judge, Note, Target};
+use crate::governance::Right;
 use crate::ids::{Ino, VolumeId};
 use crate::level::FeatureLevel;
 use crate::machine;
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, Inode, Kind};
-use crate::namespace::labels::ancestry;
+use crate::namespace::labels::{Guard, ancestry};
 use crate::namespace::{names, records};
 use crate::view::View;
 
+/// Where an inode has names.
+#[derive(Clone)]
+pub(super) enum Links {
+    InParent,
+    /// One for each directory.
+    Elsewhere(Vec<Link>),
+    /// The index has yet to reach one of them.
+    Unindexed,
+}
+
+#[derive(Clone)]
+pub(super) struct Link {
+    name: Name,
+    /// The file first.
+    chain: Vec<(Ino, Inode)>,
+    is_governed: bool,
+}
+
+impl Place {
+    /// The inode with the directories above it, by each of its directories.
+    pub(super) fn chains(&self) -> Vec<&[(Ino, Inode)]> {
+        match &self.links {
+            Links::Elsewhere(links) => links.iter().map(|link| &link.chain[..]).collect(),
+            Links::InParent | Links::Unindexed => vec![&self.chain],
+        }
+    }
+
+    /// For the audit trail. A request does not say which name it came by, so each governed one gets a note.
+    pub(super) fn notes(&self, right: Right, action: &'static str, policies: &str) -> Vec<Note> {
+        let note = |target| Note { target, right, action, policies: policies.into() };
+        let Links::Elsewhere(links) = &self.links else { return vec![note(self.target.clone())] };
+
+        let mut chosen: Vec<&Link> = links.iter().filter(|link| link.is_governed).collect();
+        if chosen.is_empty() {
+            chosen.extend(links.first());
+        }
+
+        let entry =
+            |link: &Link| Target { epoch: self.target.epoch, ino: link.chain[1].0, name: Some(link.name.clone()) };
+        chosen.into_iter().map(entry).map(note).collect()
+    }
+}
+
 impl Judge<'_> {
-    /// An inode under the policies of every directory that has a name for it.
+    /// An inode under the policies of every directory that has a name for it. Its chain is one that the caller reaches.
     pub(super) fn place_by_names(&self, layers: &dyn View, volume: VolumeId, target: &Target) -> Result<Place, Fail> {
         let chain = ancestry(layers, volume, target.ino)?;
         let file = chain[0].clone();
 
-        let Some(mut dirs) = self.dirs_of(layers, volume, target, &file.1)? else {
-            let place = self.place_along(layers, volume, target, chain)?;
-            return Ok(Place { is_linked_elsewhere: true, ..self.under_all(place)? });
+        let found = match self.names_elsewhere(layers, volume, target.ino, &file.1)? {
+            Some(found) if found.is_empty() => return self.place_along(layers, volume, target, chain),
+            Some(found) => found,
+            None => {
+                let place = self.under_all(self.place_along(layers, volume, target, chain)?)?;
+                return Ok(Place { links: Links::Unindexed, ..place });
+            }
         };
-        if dirs == [file.1.parent] {
-            return self.place_along(layers, volume, target, chain);
+
+        let mut links = Vec::new();
+        let mut places = Vec::new();
+        for (dir, name) in found {
+            let chain: Vec<_> = std::iter::once(file.clone()).chain(ancestry(layers, volume, dir)?).collect();
+            let place = self.place_along(layers, volume, target, chain.clone())?;
+            links.push(Link { name, chain, is_governed: !place.deciding(Right::Read).is_empty() });
+            places.push(place);
         }
 
-        let place_through = |dir: Ino| {
-            let chain = std::iter::once(file.clone()).chain(ancestry(layers, volume, dir)?).collect();
-            self.place_along(layers, volume, target, chain)
-        };
-        dirs.sort_by_key(|dir| *dir != file.1.parent);
-
-        let mut place = Place { is_linked_elsewhere: true, ..place_through(dirs[0])? };
-        for dir in &dirs[1..] {
-            place.absorb(place_through(*dir)?);
-        }
+        let reached = places.iter().position(|place| place.is_reachable(self.subject.cred));
+        let mut place = Place { links: Links::Elsewhere(links), ..places.swap_remove(reached.unwrap_or(0)) };
+        places.into_iter().for_each(|other| place.absorb(other));
         Ok(place)
     }
 
-    /// At least one directory; `None` if the index has yet to reach one of the names.
-    fn dirs_of(
+    /// A name in each of an inode's directories. Empty if that is only its parent, and `None` if one is unknown.
+    fn names_elsewhere(
         &self,
         layers: &dyn View,
         volume: VolumeId,
-        target: &Target,
+        ino: Ino,
         file: &Inode,
-    ) -> Result<Option<Vec<Ino>>, Fail> {
+    ) -> Result<Option<BTreeMap<Ino, Name>>, Fail> {
+        let in_parent = Some(BTreeMap::new());
         if file.kind == Kind::Directory || file.nlink == 0 {
-            return Ok(Some(vec![file.parent]));
+            return Ok(in_parent);
         }
-
-        let entry = Dirent::Inode { ino: target.ino, kind: file.kind };
-        let is_only_name = |dir: Ino, name: &Name| -> Result<bool, Fail> {
-            Ok(file.nlink == 1 && records::dirent(layers, volume, dir, name)? == Some(entry))
-        };
-        if let Some(name) = self.index()?.hint(target.ino)
-            && is_only_name(file.parent, &name)?
+        if file.nlink == 1
+            && let Some(name) = self.index()?.hint(ino)
+            && records::dirent(layers, volume, file.parent, &name)? == Some(Dirent::Inode { ino, kind: file.kind })
         {
-            return Ok(Some(vec![file.parent]));
+            return Ok(in_parent);
         }
 
-        let found = names::of_file(layers, volume, target.ino, file)?;
-        if let Some(name) = found.get(&file.parent) {
-            self.index()?.set_hint(target.ino, name.clone());
-        }
+        let found = names::of_file(layers, volume, ino, file)?;
         if !found.is_empty() && (file.nlink == 1 || names::has_all_files(self.view, volume)?) {
-            return Ok(Some(found.into_keys().collect()));
+            let Some(name) = found.get(&file.parent).filter(|_| found.len() == 1) else { return Ok(Some(found)) };
+            self.index()?.set_hint(ino, name.clone());
+            return Ok(in_parent);
         }
 
-        if !machine::has_level(self.view, FeatureLevel::REFERENCES)?
-            || names_in(layers, volume, file.parent, target.ino)?.len() == file.nlink as usize
-        {
-            return Ok(Some(vec![file.parent]));
-        }
-
-        match self.memory.and_then(|memory| memory.link_to(volume, target)) {
-            Some((dir, name)) if is_only_name(dir, &name)? => Ok(Some(vec![dir])),
-            _ => Ok(None),
-        }
+        let has_index = machine::has_level(self.view, FeatureLevel::REFERENCES)?
+            && Guard::exists(self.view, records::head(self.view, volume)?.space)?;
+        let is_known = !has_index || names_in(layers, volume, file.parent, ino)?.len() == file.nlink as usize;
+        Ok(in_parent.filter(|_| is_known))
     }
 }

@@ -18,6 +18,7 @@ mod lift;
 mod links;
 mod locate;
 mod locks;
+mod moved;
 pub mod moved_tables;
 mod open_files;
 mod paths;
@@ -39,6 +40,7 @@ use std::cell::OnceCell;
 use std::sync::Arc;
 
 use self::index::Index;
+use self::links::Links;
 use self::place::Place;
 use super::principal::Principal;
 use super::{EXECUTE, READ, WRITE, owns, verdict};
@@ -52,7 +54,7 @@ use crate::namespace::inode::{Inode, Kind};
 use crate::namespace::labels::Guard;
 use crate::namespace::layers::Layers;
 use crate::namespace::restrictions::RestrictionSummary;
-use crate::namespace::{records, snapshot};
+use crate::namespace::{names, records, snapshot};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 pub use below::{GovernedJunction, governed_junctions};
@@ -70,6 +72,7 @@ pub use ledger::{
 pub use lift::LiftAsk;
 pub use locate::{DirLookup, Junction, Junctions, VisiblePath};
 pub use locks::LockRights;
+pub use moved::MovedSearch;
 pub use open_files::check_open_file;
 pub use paths::{attachments, byte_quota, is_ledger, path_of};
 pub use products::{COPY_XATTR_PREFIX, Product, UnreadProduct};
@@ -249,7 +252,7 @@ impl<'a> Judge<'a> {
     /// An inode that the caller's ids reach by some path.
     fn reach(&mut self, epoch: Option<Epoch>, ino: Ino) -> Result<Place, Fail> {
         let place = self.place(epoch, ino)?;
-        self.is_linked_elsewhere = place.is_linked_elsewhere && epoch.is_none();
+        self.is_linked_elsewhere = epoch.is_none() && !matches!(place.links, Links::InParent);
         if place.is_reachable(self.subject.cred) { Ok(place) } else { Err(self.deny(&place, Right::Read, "")) }
     }
 
@@ -294,7 +297,7 @@ impl<'a> Judge<'a> {
             Some(policy) => (action::WOULD_DENY, policy.into()),
             None => (if right == Right::Read { action::READ } else { action::WRITE }, all.join(", ")),
         };
-        self.notes.push(Note { target: place.target.clone(), right, action, policies });
+        self.notes.extend(place.notes(right, action, &policies));
         Ok(())
     }
 
@@ -322,8 +325,13 @@ impl<'a> Judge<'a> {
     }
 
     fn deny(&mut self, place: &Place, right: Right, policy: &str) -> Fail {
-        let action = crate::governance::audit::action::DENIED;
-        self.notes = vec![Note { target: place.target.clone(), right, action, policies: policy.into() }];
+        // It is under all policies only until the index has its names.
+        if matches!(place.links, Links::Unindexed) && matches!(names::has_all_files(self.view, self.volume), Ok(false))
+        {
+            return Refusal::Busy { retry_after_ms: 200 }.into();
+        }
+
+        self.notes = place.notes(right, crate::governance::audit::action::DENIED, policy);
         Refusal::Denied.into()
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use super::index::{BindingCache, Index};
+use super::links::Links;
 use super::{Judge, Target, seen};
 use crate::access::{EXECUTE, teams, verdict};
 use crate::entry::Cred;
@@ -37,8 +38,7 @@ pub(super) struct Place {
     pub(super) ways: Vec<usize>,
     /// Those of the directories of `chain`.
     pub(super) restrictions: Vec<(Ino, Restriction)>,
-    /// It is a file that may have a name outside its recorded parent.
-    pub(super) is_linked_elsewhere: bool,
+    pub(super) links: Links,
 }
 
 impl Place {
@@ -50,7 +50,7 @@ impl Place {
             above: Policies::new(),
             ways: Vec::new(),
             restrictions: Vec::new(),
-            is_linked_elsewhere: false,
+            links: Links::InParent,
         }
     }
 
@@ -138,15 +138,22 @@ impl Judge<'_> {
         }
 
         let now = seen(self.view, self.volume, None)?;
-        for (at, then) in &place.chain {
-            if records::inode_if(&now, self.volume, *at)?.is_some_and(|is| is.nlink > 0 && is.btime == then.btime) {
-                let mut today = self.place_in(self.volume, None, *at)?;
-                if *at != ino {
-                    today.above.clone_from(&today.policies);
+        let mut survivors = BTreeSet::new();
+        for chain in place.chains() {
+            for (at, then) in chain {
+                if records::inode_if(&now, self.volume, *at)?.is_some_and(|is| is.nlink > 0 && is.btime == then.btime) {
+                    survivors.insert(*at);
+                    break;
                 }
-                place.absorb(today);
-                break;
             }
+        }
+
+        for at in survivors {
+            let mut today = self.place_in(self.volume, None, at)?;
+            if at != ino {
+                today.above.clone_from(&today.policies);
+            }
+            place.absorb(today);
         }
         Ok(place)
     }

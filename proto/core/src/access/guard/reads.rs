@@ -41,7 +41,10 @@ fn find(view: &dyn View, volume: VolumeId, target: &Target) -> Result<ReadFacts,
     let layers = seen(view, volume, target.epoch)?;
     let chain = ancestry(&layers, volume, target.ino)?;
     let inode = &chain[0].1;
-    let parent = (inode.kind != Kind::Directory).then_some(inode.parent);
+    let parent = match target.name {
+        Some(_) => Some(target.ino),
+        None => (inode.kind != Kind::Directory).then_some(inode.parent),
+    };
 
     // The position in the chain of the ledger's entry.
     let Some(top) = chain[1..].iter().position(|(_, dir)| dir.flags().has(Flags::LEDGER)) else {
@@ -79,19 +82,19 @@ impl Judge<'_> {
         Ok(is_sealed && place.inode().nlink == 0 && (has_lost_dir || !reaches_root))
     }
 
-    /// The note for a read that a client reports. If the inode is gone, its directory stands for it.
+    /// The notes for a read that a client reports. If the inode is gone, its directory stands for it.
     ///
     /// It checks no right: the read has happened, and the right may have ended since.
     ///
     /// # Errors
     /// The store failed.
-    pub fn reported_read(&self, epoch: Option<Epoch>, dir: Ino, ino: Ino) -> Result<Option<Note>, ViewError> {
+    pub fn reported_read(&self, epoch: Option<Epoch>, dir: Ino, ino: Ino) -> Result<Vec<Note>, ViewError> {
         for ino in [ino, dir] {
             if let Ok(place) = split(self.place(epoch, ino))? {
                 let policies = Vec::from_iter(place.deciding(Right::Read)).join(", ");
-                return Ok(Some(Note { target: place.target, right: Right::Read, action: action::READ, policies }));
+                return Ok(place.notes(Right::Read, action::READ, &policies));
             }
         }
-        Ok(None)
+        Ok(Vec::new())
     }
 }

@@ -11,7 +11,7 @@ use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, ExtentBody, Kind};
 use crate::namespace::labels::ancestry;
 use crate::namespace::op::{Op, RenameMode, WriteBackItem};
-use crate::namespace::query::{Answer, Query};
+use crate::namespace::query::{Answer, Found, Query};
 use crate::namespace::switch::{Source, Switch};
 use crate::namespace::{lease, records};
 use crate::refusal::Refusal;
@@ -32,10 +32,14 @@ impl<'a> Judge<'a> {
     /// # Errors
     /// The store failed.
     pub fn screen_files(&mut self, query: &Query, answer: &mut Answer) -> Result<(), ViewError> {
-        if let Answer::Attr(attr) | Answer::Map { attr, .. } = answer
-            && self.is_linked_elsewhere
-        {
-            attr.parent = Ino(0);
+        match (query, &mut *answer) {
+            (_, Answer::Attr(attr) | Answer::Map { attr, .. }) if self.is_linked_elsewhere => attr.parent = Ino(0),
+            (Query::Lookup { parent, .. }, Answer::Found(Found::Inode(attr)))
+                if attr.kind != Kind::Directory && attr.parent != *parent =>
+            {
+                attr.parent = Ino(0);
+            }
+            _ => {}
         }
 
         let Answer::Contents { files, .. } = answer else { return Ok(()) };
@@ -54,8 +58,11 @@ impl<'a> Judge<'a> {
             for (attr, extents) in all {
                 let has_moved = epoch.is_some()
                     && records::inode_if(&now, self.volume, attr.ino)?.is_some_and(|file| file.parent != *dir);
-                // A hard link from before the guard may be governed by another directory.
-                if !(may_differ || has_moved || attr.parent != *dir || attr.nlink > 1)
+                // A hard link from before the guard is governed and audited by its own names.
+                if attr.parent != *dir || attr.nlink > 1 {
+                    continue;
+                }
+                if !(may_differ || has_moved)
                     || self.place(epoch, attr.ino)?.deciding(Read).is_subset(&place.deciding(Read))
                 {
                     files.push((attr, extents));
@@ -346,9 +353,10 @@ impl<'a> Judge<'a> {
         let dir = self.change_entry(parent, name)?;
         let dir = self.entry(&dir, name)?;
         let file = self.reach(None, ino)?;
+        let is_in_parent = file.chains().iter().any(|chain| chain.get(1).is_some_and(|(above, _)| *above == parent));
         match file.inode() {
             inode if inode.kind == Kind::Directory => Ok(()),
-            _ if file.chain.get(1).is_some_and(|(above, _)| *above == parent) => self.check_stays_governed(&file, &dir),
+            _ if is_in_parent => self.check_stays_governed(&file, &dir),
             inode if inode.nlink > 0 => Err(Refusal::CrossVolume.into()),
             _ => self.require_open(&file, Write).and_then(|()| self.check_stays_governed(&file, &dir)),
         }
