@@ -48,13 +48,16 @@ impl State {
         place: &InodeRef<Volume>,
         name: &Name,
     ) -> FsResult<Option<Entry>> {
+        let began = Instant::now();
         let Some(volume) = place.volume.lookup_virtual(cred, place.ino, name).await? else { return Ok(None) };
         let volume = volume.with_view(self.snapshots.of(volume.id(), volume.epoch())?);
         let asked = Instant::now();
         let attr = volume.getattr(cred, Ino::ROOT).await?;
         let mut entry = self.entry(&volume, attr, Some(parent), asked).await?;
-        // This name is never invalidated, so a deleted snapshot may stay visible until the TTL expires.
-        entry.ttl.name = volume.entry_cache_ttl(Ino::ROOT, &entry.attr, asked).min(self.ttl);
+        // This name is never invalidated, so a deleted snapshot may stay visible until the TTL expires. The leader
+        // waits as long before it reuses the name.
+        entry.ttl.name =
+            volume.entry_cache_ttl(Ino::ROOT, &entry.attr, asked).min(self.ttl).saturating_sub(began.elapsed());
         Ok(Some(entry))
     }
 

@@ -232,6 +232,9 @@ impl Request<'_> {
             answer.as_ref().err(),
         );
         let mut answer = answer?;
+        if let Query::Snapshot { name } = query {
+            self.enforcer.snapshot_caches.note_name(self.volume, name);
+        }
         if verdict.as_ref().is_none_or(|verdict| verdict.notes.is_empty()) {
             self.note_release_reads(group, query, &answer);
         }
@@ -273,6 +276,12 @@ impl Request<'_> {
         caller: &Caller,
         op: &mut Op,
     ) -> Result<(Vec<Note>, Option<Result<Outcome, Refusal>>), Refusal> {
+        if let Op::TakeSnapshot { name, also, .. } = &*op {
+            for volume in std::iter::once(&self.volume).chain(also) {
+                Box::pin(self.enforcer.snapshot_caches.wait_for_name(group, *volume, name)).await;
+            }
+        }
+
         let mut decide = |view: &dyn View| {
             let mut allowed = self.check_role(op).and(self.check_tenant(view, op)?);
             if self.has_shares {
