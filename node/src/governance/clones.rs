@@ -1,5 +1,4 @@
-//! Finds the policies that a new clone needs for the tables, directories and files that have moved in its origin since the
-//! snapshot.
+//! Finds the policies that a new clone needs for the tables and directories that have moved in its origin since the snapshot.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +37,7 @@ impl Enforcer {
         let tables = needed.len();
         for (path, bound) in moved(group, from).await? {
             if !needed[..tables].iter().any(|(known, at, _)| *at == path && known.policy() == bound.policy()) {
-                needed.push((bound, path, "data from here".into()));
+                needed.push((bound, path, "this directory".into()));
             }
         }
         if needed.is_empty() {

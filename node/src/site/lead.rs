@@ -372,7 +372,7 @@ impl ClusterLeader {
             Ok(Ok(map)) if find(&map).is_none() => {
                 let why = format!(
                     "cannot create the clone: its snapshot was deleted meanwhile, or is {MAX_CLONE_DEPTH} clones \
-                     deep (flatten one), or too many tables or files have come under a policy since (clone a newer snapshot, or purge \
+                     deep (flatten one), or too many tables or directories have come under a policy since (clone a newer snapshot, or purge \
                      other clones with `weft volume delete --now`)"
                 );
                 Err(Refusal::Invalid { why })

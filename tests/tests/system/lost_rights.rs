@@ -280,21 +280,33 @@ fn older_hard_links_are_published_audited_and_reached_by_any_name() {
 }
 
 #[test]
-fn what_has_moved_under_a_policy_stays_closed_in_a_clone_and_after_a_rollback() {
+fn a_directory_that_has_moved_under_a_policy_stays_closed_in_a_clone_and_after_a_rollback() {
     let cluster = Cluster::start_secure(1);
     let admin = cluster.shell();
     admin.run(
-        "weft user add intern --uids '*' --out intern; weft volume create v; mkdir -p t/{secret,dir,few,many}
-         touch t/dir/f t/few/{moved,stayed} t/many/{1..65}; weft put -q -r t /v/t; weft snapshot create v@s
+        "weft user add intern --uids '*' --out intern; weft volume create v; mkdir -p t/{secret,open/moved}
+         touch t/open/{stayed,moved/f}; weft put -q -r t /v/t; weft snapshot create v@s
          weft policy create p --read r:admin --write r:admin; weft policy attach p /v/t/secret
-         weft mv /v/t/dir /v/t/few/moved /v/t/many/{1..65} /v/t/secret
-         weft volume clone v@s c; weft snapshot rollback v@s",
+         weft mv /v/t/open/moved /v/t/secret
+         weft volume clone v@s c; weft snapshot rollback v@s; weft mv /v/t/open /v/t/renamed",
     );
 
-    for top in ["/c", "/v", "/v/.snapshot/s"] {
-        admin.run(&format!("weft cat {top}/t/few/stayed --credential intern"));
-        for file in ["dir/f", "few/moved", "many/65"] {
-            admin.fails(&format!("weft cat {top}/t/{file} --credential intern"), "permission denied");
-        }
+    for dir in ["/c/t/open", "/v/t/renamed", "/v/.snapshot/s/t/open"] {
+        admin.run(&format!("weft cat {dir}/stayed --credential intern"));
+        admin.fails(&format!("weft cat {dir}/moved/f --credential intern"), "permission denied");
     }
+}
+
+#[test]
+#[ignore = "system tier: needs a mount"]
+fn a_mount_opens_the_new_snapshot_of_a_reused_name() {
+    let mut cluster = Cluster::start_secure(1);
+    let mount = cluster.mount();
+    cluster.shell().with("M", &mount.path).run(
+        "weft volume create v
+         for n in 1 2 3; do
+             echo $n | weft put -q - /v/f; weft snapshot create v@nightly
+             test $(cat $M/v/.snapshot/nightly/f) = $n; weft snapshot delete v@nightly
+         done",
+    );
 }

@@ -1,8 +1,7 @@
-//! What has moved under a policy since a snapshot has that policy in the snapshot too. A clone of the snapshot, and so a
-//! rollback, has it in its former place, and needs bindings to keep it closed.
+//! A directory that has moved under a policy since a snapshot has that policy in the snapshot too. A clone of the
+//! snapshot, and so a rollback, has it in its former place, and needs a binding to keep it closed.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
@@ -12,8 +11,6 @@ use crate::access::principal::Principal;
 use crate::entry::Cred;
 use crate::governance::{Right, Rules};
 use crate::ids::{Epoch, Ino, TenantId, VolumeId};
-use crate::keys;
-use crate::name::Name;
 use crate::namespace::bindings::Bound;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, Kind};
@@ -22,22 +19,13 @@ use crate::namespace::{records, snapshot};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 
-/// If more files of one directory need a policy, the directory gets it.
-const MAX_FILES: usize = 64;
-
 /// A search through the entries that have changed since a snapshot.
 pub struct MovedSearch {
     volume: VolumeId,
     epoch: Epoch,
     cursor: Bytes,
-    /// By policy and directory.
-    found: BTreeMap<(String, Ino), Needed>,
-}
-
-struct Needed {
-    on_dir: Bound,
-    /// Those that need the policy. `None` if the directory does itself.
-    files: Option<BTreeSet<Name>>,
+    /// By directory and policy.
+    found: BTreeMap<(Ino, String), Bound>,
 }
 
 impl MovedSearch {
@@ -59,15 +47,7 @@ impl MovedSearch {
 
     /// The bindings that a clone needs, each with its path.
     pub fn finish(self) -> Vec<(String, Bound)> {
-        let mut bounds = Vec::new();
-        for Needed { on_dir, files } in self.found.into_values() {
-            let on_file = |name| Bound { path: [&on_dir.path[..], &[name]].concat(), dir: None, ..on_dir.clone() };
-            match files {
-                Some(files) => bounds.extend(files.into_iter().map(on_file)),
-                None => bounds.push(on_dir),
-            }
-        }
-        bounds.into_iter().map(|bound| (text(&bound.path), bound)).collect()
+        self.found.into_values().map(|bound| (text(&bound.path), bound)).collect()
     }
 
     fn read_page(&mut self, judge: &Judge<'_>) -> Result<bool, Fail> {
@@ -77,40 +57,20 @@ impl MovedSearch {
 
         let (changed, next) = snapshot::changed_entries(judge.view, volume, self.epoch, &self.cursor)?;
         for key in changed {
-            let Some(Dirent::Inode { ino, kind }) = records::get_born(&then, &key)? else { continue };
+            let Some(Dirent::Inode { ino, kind: Kind::Directory }) = records::get_born(&then, &key)? else { continue };
+            // One that is gone has had its policies bound to it.
             if records::inode_if(&now, volume, ino)?.is_none_or(|today| today.nlink == 0) {
                 continue;
             }
 
-            let (parent, rest) = keys::ino_and_rest(&key).map_err(|err| records::damaged(&key, &err))?;
-            let name = keys::name_rest(rest).map_err(|err| records::damaged(&key, &err))?;
-            let (dir, file) =
-                if kind == Kind::Directory { (ino, None) } else { (parent, Some(Name::parse(name.to_vec())?)) };
-
             let (with_today, alone) = (judge.place(epoch, ino)?, judge.place_in(volume, epoch, ino)?);
             for policy in with_today.deciding(Right::Read).difference(&alone.deciding(Right::Read)) {
-                self.add(&then, policy, dir, file.clone())?;
+                let (path, dir) = (names_to(&then, volume, ino)?, Some((ino, alone.inode().btime)));
+                self.found.insert((ino, policy.to_string()), Bound { policy: policy.to_string(), path, dir });
             }
         }
 
         self.cursor = next;
         Ok(!self.cursor.is_empty())
-    }
-
-    fn add(&mut self, then: &dyn View, policy: &str, dir: Ino, file: Option<Name>) -> Result<(), Fail> {
-        let Needed { files, .. } = match self.found.entry((policy.into(), dir)) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => {
-                let path = names_to(then, self.volume, dir)?;
-                let dir = Some((dir, records::inode(then, self.volume, dir)?.btime));
-                new.insert(Needed { on_dir: Bound { policy: policy.into(), path, dir }, files: Some(BTreeSet::new()) })
-            }
-        };
-
-        *files = files.take().zip(file).and_then(|(mut files, file)| {
-            files.insert(file);
-            (files.len() <= MAX_FILES).then_some(files)
-        });
-        Ok(())
     }
 }
