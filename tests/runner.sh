@@ -7,12 +7,12 @@ set -uo pipefail
 binary=$1
 shift
 # `cargo run`, doctests, benchmarks and nextest need none of this.
-[[ $binary == */deps/* && -z ${NEXTEST-} && ! " $* " =~ \ (--bench|--list|--help|-h)\  ]] || exec "$binary" "$@"
+[[ $binary == */build/*/out/* && -z ${NEXTEST-} && ! " $* " =~ \ (--bench|--list|--help|-h)\  ]] || exec "$binary" "$@"
 
 tier=${WEFT_TEST_TIER-} shared_queue=${WEFT_TEST_QUEUE-}
 unset WEFT_TEST_TIER WEFT_TEST_QUEUE
 
-if [[ $binary == */debug/deps/* ]]; then
+if [[ $binary == */debug/build/* ]]; then
     limit=${WEFT_TEST_TIMEOUT_S:-900} queue_flags=(--in-memory "--test-threads=${RUST_TEST_THREADS:-1}")
 else
     limit=${WEFT_TEST_TIMEOUT_S:-7200} queue_flags=()

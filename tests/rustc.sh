@@ -5,6 +5,6 @@
 case " $* " in
 *" --test "*) exec "$@" -C opt-level=0 ;;
 # Tests start the command thousands of times, and a position-independent one relocates 350,000 addresses at each start.
-*" --crate-name weft "*" --crate-type bin "*"/debug/deps "*) exec "$@" -C relocation-model=static ;;
+*" --crate-name weft "*" --crate-type bin "*"/debug/build/"*) exec "$@" -C relocation-model=static ;;
 *) exec "$@" ;;
 esac

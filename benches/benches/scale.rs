@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_client::{Client, Connector, Cred, Ino, Name};
 use weft_tests::{Cluster, number, resident, say, wait_for};
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 /// The median of some measurements.
 pub fn median(mut values: Vec<f64>) -> f64 {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use rand::Rng as _;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
 use weft_core::time::Timestamp;
 pub use weft_proto::link::{Dial, Link, Loopback, Tcp};
 pub use weft_proto::trust::{Credential, CredentialError};
@@ -93,7 +93,7 @@ pub struct SystemRng(Mutex<SmallRng>);
 
 impl Default for SystemRng {
     fn default() -> SystemRng {
-        SystemRng(Mutex::new(SmallRng::from_os_rng()))
+        SystemRng(Mutex::new(rand::make_rng()))
     }
 }
 

@@ -59,7 +59,7 @@ impl Tasks {
         let waker = Waker::from(parked.clone());
         let mut poll = || work.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
         let less = |free: usize| free.checked_sub(1);
-        let done = match self.blocking_permits.fetch_update(Ordering::AcqRel, Ordering::Relaxed, less) {
+        let done = match self.blocking_permits.try_update(Ordering::AcqRel, Ordering::Relaxed, less) {
             Ok(_) => {
                 let done = weft_client::allow_blocking(poll);
                 self.blocking_permits.fetch_add(1, Ordering::AcqRel);

@@ -10,8 +10,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use weft_core::time::Timestamp;
@@ -95,7 +95,7 @@ pub struct SystemRng;
 impl Rng for SystemRng {
     fn roll(&self) -> u64 {
         // Without randomness, ids may collide and record stamps may be forged, so the node cannot continue.
-        OsRng.try_next_u64().expect("the operating system provides random bytes")
+        SysRng.try_next_u64().expect("the operating system provides random bytes")
     }
 }
 

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_node::env::{Disk, DiskFile, OpenMode, Space, WriteDone};
 
 const PAGE: usize = 4096;

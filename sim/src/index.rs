@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use weft_core::ids::{ChunkId, PgId, SpaceId};
 use weft_node::chunk::index::memory::MemoryIndex;

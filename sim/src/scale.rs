@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_client::health::{self, ClusterState};
 use weft_client::{Client, Cred, Error, Ino, Name, Volume};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_client::governance::{Change, TenantId, TenantUpdate};
 use weft_client::{Client, ConnectOptions, Cred, Error, Ino, Name, NewUser, Volume};
 use weft_core::access::principal::IdRanges;

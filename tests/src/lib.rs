@@ -35,20 +35,22 @@ pub const OPTIMISED: bool = !cfg!(debug_assertions);
 /// Longer than the pauses between the rounds in which a cluster spreads its placement groups.
 const BETWEEN_ROUNDS: Duration = Duration::from_secs(2);
 
-/// The `weft` binary next to the running test, rebuilt if it is missing or stale. `WEFT_BINARY` overrides it, for example
+/// The `weft` binary of the tests' profile, rebuilt if it is missing or stale. `WEFT_BINARY` overrides it, for example
 /// with a release.
 pub fn weft() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
-    BINARY.get_or_init(|| {
-        if let Some(binary) = std::env::var_os("WEFT_BINARY") {
-            return binary.into();
-        }
-        let test = std::env::current_exe().expect("path of the test");
-        let directory = test.ancestors().nth(2).expect("the target directory");
+    BINARY.get_or_init(|| std::env::var_os("WEFT_BINARY").map_or_else(|| built().join("weft"), Into::into))
+}
+
+/// The directory with the binary and the Python module, once they are up to date.
+pub fn built() -> &'static Path {
+    static DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
+    DIRECTORY.get_or_init(|| {
+        let directory = tools::profile_directory();
         // The tests of one run are separate processes, and one build is enough for all of them.
         let built = std::env::var_os("WEFT_TEST_RUN").map(|run| Path::new(&run).join("built"));
         if built.as_ref().is_some_and(|built| built.exists()) {
-            return directory.join("weft");
+            return directory;
         }
         let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../Cargo.toml");
         let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
@@ -71,7 +73,7 @@ pub fn weft() -> &'static Path {
         if let Some(built) = built {
             File::create(built).expect("note the build");
         }
-        directory.join("weft")
+        directory
     })
 }
 
@@ -566,7 +568,7 @@ pub fn run(program: &str, args: &[&str]) -> String {
 /// Creates a tree like a source repository: nested directories, many small files, a few large ones, links and modes.
 /// Deterministic for a given seed.
 pub fn make_tree(root: &Path, files: usize, seed: u64) -> io::Result<()> {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use std::os::unix::fs::{PermissionsExt, symlink};
     let mut rng = rand::rngs::SmallRng::seed_from_u64(seed);
     let mut directories = vec![root.to_path_buf()];

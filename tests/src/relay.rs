@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Maximum queueing delay; beyond it datagrams are tail-dropped, as by a router.
 const MAX_QUEUE_DELAY: Duration = Duration::from_millis(300);

@@ -36,13 +36,26 @@ pub fn grpcio() -> PathBuf {
     ])
 }
 
+/// Where Cargo has built the running program, such as `target/debug`.
+///
+/// # Panics
+/// The program has been moved out of it.
+pub fn profile_directory() -> PathBuf {
+    let program = std::env::current_exe().expect("path of the test");
+    program.ancestors().find(|above| above.join("build").is_dir()).expect("the profile's directory").into()
+}
+
+/// The directory of all builds and tools.
+pub fn target_directory() -> PathBuf {
+    profile_directory().parent().expect("the target directory").into()
+}
+
 /// The binary of a crate at exactly this version, installed into `target/tools` on first use.
 ///
 /// # Panics
 /// It cannot be installed.
 fn tool(name: &str, version: &str) -> PathBuf {
-    let test = std::env::current_exe().expect("path of the test");
-    let target = test.ancestors().nth(3).expect("the target directory");
+    let target = target_directory();
     // The system tier spends far more time on building a tool than on running it.
     let profile = if OPTIMISED { "release" } else { "dev" };
     let root = target.join("tools").join(format!("{name}-{version}-{profile}"));
@@ -59,7 +72,7 @@ fn tool(name: &str, version: &str) -> PathBuf {
         .arg(target.join("tools/build"))
         .arg(name)
         // Avoid the repository's own configuration.
-        .current_dir(target)
+        .current_dir(&target)
         .env("CARGO_PROFILE_DEV_DEBUG", "false")
         .stdin(Stdio::null())
         .output()
@@ -80,8 +93,7 @@ fn tool(name: &str, version: &str) -> PathBuf {
 /// # Panics
 /// They cannot be installed.
 pub fn python_packages(packages: &[&str]) -> PathBuf {
-    let test = std::env::current_exe().expect("path of the test");
-    let tools = test.ancestors().nth(3).expect("the target directory").join("tools");
+    let tools = target_directory().join("tools");
     let directory = tools.join(packages.join("+"));
     let _alone = alone(&tools);
     if directory.exists() {
@@ -131,8 +143,7 @@ pub fn conda_package_alone(package: &str) -> PathBuf {
 }
 
 fn conda(package: &str, options: &[&str]) -> PathBuf {
-    let test = std::env::current_exe().expect("path of the test");
-    let tools = test.ancestors().nth(3).expect("the target directory").join("tools");
+    let tools = target_directory().join("tools");
     let prefix = tools.join(package.replace('=', "-"));
     let complete = prefix.join("complete");
 
@@ -154,8 +165,7 @@ fn conda(package: &str, options: &[&str]) -> PathBuf {
 /// # Panics
 /// They cannot be installed.
 pub fn node_packages(project: &Path) -> PathBuf {
-    let test = std::env::current_exe().expect("path of the test");
-    let tools = test.ancestors().nth(3).expect("the target directory").join("tools");
+    let tools = target_directory().join("tools");
     let lock = fs::read(project.join("package-lock.json")).expect("read the list");
     let directory = tools.join(format!("node-packages-{:08x}", crc32fast::hash(&lock)));
     let complete = directory.join("complete");

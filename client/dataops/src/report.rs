@@ -161,7 +161,7 @@ fn literal(value: &str) -> Option<&str> {
         "true" | "True" | "TRUE" => Some("True"),
         "false" | "False" | "FALSE" => Some("False"),
         "None" | "0" => Some(value),
-        _ if is_integer => Some(value).filter(|_| !digits.starts_with('0')),
+        _ if is_integer => (!digits.starts_with('0')).then_some(value),
         _ => value.parse().ok().filter(|number| is_float(*number) || is_small(*number)).map(|_| value),
     }
 }
@@ -171,7 +171,7 @@ fn linked_images(html: &str) -> BTreeSet<String> {
     let source = |tag: &str| {
         let source = tag.split('>').next()?.split_once("src=\"")?.1.split('"').next()?;
         let is_file = !source.is_empty() && !source.contains(':') && !source.starts_with("//");
-        Some(urlencoding::decode(source).ok()?.into_owned()).filter(|_| is_file)
+        is_file.then_some(urlencoding::decode(source).ok()?.into_owned())
     };
     html.split("<img ").skip(1).filter_map(source).collect()
 }

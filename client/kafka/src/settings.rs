@@ -165,7 +165,7 @@ impl Settings {
         let numbers = [
             (RETENTION_MS, config.retention_ms),
             (RETENTION_BYTES, config.retention_bytes),
-            (SEGMENT_BYTES, Some(config.segment_bytes).filter(|_| usual != *config)),
+            (SEGMENT_BYTES, (usual != *config).then_some(config.segment_bytes)),
         ];
         for (name, number) in numbers {
             given.extend(number.map(|number| (name.into(), number.min(i64::MAX as u64).to_string())));

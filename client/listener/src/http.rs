@@ -191,7 +191,6 @@ mod tests {
     use futures::{StreamExt, stream};
     use http_body_util::StreamBody;
     use hyper::body::Frame;
-    use rustls::crypto::ring::default_provider;
     use rustls::pki_types::{PrivateKeyDer, ServerName};
     use rustls::{ClientConfig, RootCertStore, ServerConfig};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -265,7 +264,7 @@ mod tests {
         let mut roots = RootCertStore::empty();
         roots.add(pair.cert.der().clone()).unwrap();
 
-        let provider = Arc::new(default_provider());
+        let provider = weft_proto::trust::provider();
         let server = ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
         let server = server.unwrap().with_no_client_auth().with_single_cert(vec![pair.cert.der().clone()], key);
         let client = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();

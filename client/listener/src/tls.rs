@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::ServerConfig;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio::sync::watch;
+use weft_proto::trust::provider;
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -39,7 +39,7 @@ impl Certificate {
 
     /// For TLS 1.2 and 1.3.
     pub fn server_config(&self) -> Arc<ServerConfig> {
-        let builder = ServerConfig::builder_with_provider(Arc::new(default_provider()));
+        let builder = ServerConfig::builder_with_provider(provider());
         let builder = builder.with_safe_default_protocol_versions().expect("ring has suites for both versions");
         Arc::new(builder.with_no_client_auth().with_cert_resolver(Arc::new(self.clone())))
     }
@@ -82,7 +82,7 @@ impl Files {
             return Err(CertificateError(format!("{chain_name} holds no certificate in PEM")));
         }
 
-        CertifiedKey::from_der(chain, key, &default_provider())
+        CertifiedKey::from_der(chain, key, &provider())
             .map_err(|error| CertificateError(format!("use {chain_name} with {key_name}: {error}")))
     }
 

@@ -52,7 +52,7 @@ impl Http {
     /// A client for `server`, which trusts the system's CAs and those in the file `ca`.
     pub(crate) fn new(server: &Url, ca: Option<&Path>, timeout: Duration) -> Result<Http> {
         // This fails only if a provider has been installed already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = rustls::crypto::CryptoProvider::clone(&weft_proto::trust::provider()).install_default();
 
         let mut builder = reqwest::Client::builder().redirect(redirect::Policy::none()).timeout(timeout);
         if is_loopback(server) {

@@ -72,12 +72,8 @@ impl<T: Send + Sync> Cursor<T> {
     /// Starts at the entries that may hold keys from `from` on.
     async fn open(tree: &impl Tree<Info = T>, dir: String, from: &str) -> S3Result<Cursor<T>> {
         let start = from.strip_prefix(&dir).and_then(|rest| rest.split('/').next()).unwrap_or_default();
-        let mut cursor = Cursor {
-            dir,
-            pending: BTreeMap::new(),
-            after: Some(start.into()).filter(|_| !start.is_empty()),
-            end: false,
-        };
+        let mut cursor =
+            Cursor { dir, pending: BTreeMap::new(), after: (!start.is_empty()).then(|| start.into()), end: false };
 
         // The name itself is not in a page that begins after it, and neither are directories with a shorter name.
         let shorter = start.char_indices().filter(|(_, letter)| *letter < '/').map(|(at, _)| &start[..at]);

@@ -216,3 +216,9 @@ def test_cors_rules_decide_what_a_page_may_ask(s3, second_gateway, bucket, call)
 
     s3.delete_bucket_cors(Bucket=bucket)
     assert preflight(page) == (403, None) and status(s3.get_bucket_cors, Bucket=bucket) == 404
+
+
+def test_a_control_character_in_a_name_does_not_fail_a_plain_listing(call):
+    assert call("PUT", "/a%01b").status == 200
+    listing = call("GET", "?list-type=2")
+    assert (listing.status, b"<Key>a\x01b</Key>" in listing.data) == (200, True)

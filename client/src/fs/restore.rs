@@ -608,7 +608,7 @@ impl Job<'_> {
         let cred = &self.fs.client().effective_cred(&self.fs.cred)?;
         let is_root = cred.uid == 0;
         let owner = SetAttr {
-            uid: Some(source.uid).filter(|_| is_root),
+            uid: is_root.then_some(source.uid),
             gid: Some(source.gid).filter(|gid| is_root || *gid == cred.gid || cred.gids.contains(gid)),
             ..SetAttr::default()
         };
@@ -641,8 +641,7 @@ impl Job<'_> {
 
         let keeps_set_id = is_root || source.uid == cred.uid || source.kind == Kind::Directory;
         let rest = SetAttr {
-            mode: Some(source.mode & if keeps_set_id { 0o7777 } else { 0o1777 })
-                .filter(|_| source.kind != Kind::Symlink),
+            mode: (source.kind != Kind::Symlink).then_some(source.mode & if keeps_set_id { 0o7777 } else { 0o1777 }),
             atime: Some(SetTime::To(source.atime)),
             mtime: Some(SetTime::To(source.mtime)),
             ..SetAttr::default()

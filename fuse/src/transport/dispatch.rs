@@ -8,22 +8,21 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, Forget, INodeNo, IoctlFlags, KernelConfig,
-    LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen,
-    ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request as Header, RequestId, StatxMask, TimeOrNow,
-    WriteFlags,
+    AccessFlags, CopyFileRangeFlags, FallocateFlags, FileHandle, FileType, Filesystem, Forget, INodeNo, IoctlFlags,
+    KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, PollEvents, PollNotifier, RenameFlags, ReplyAttr,
+    ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl,
+    ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request as Header,
+    RequestId, SecurityContext, SetAttr, StatxMask, TimeOrNow, Whence, WriteFlags, XattrFlags,
 };
 use tokio::runtime::Handle;
 use weft_core::namespace::op::SetTime;
 
 use super::busy_poll::BusyPoll;
 use super::calls::{Call, Calls, Fail};
-use super::listing::{DirReply, Items, Placeholders};
+use super::listing::{DirReply, Items};
 use super::replies::{Respond, timestamp};
 use super::session::negotiate;
 use crate::request::{
@@ -37,12 +36,11 @@ pub(super) struct Dispatcher {
     handler: Arc<dyn Handler>,
     calls: Arc<Calls>,
     busy_poll: Arc<BusyPoll>,
-    placeholders: Arc<Placeholders>,
 }
 
 impl Dispatcher {
     pub(super) fn new(handler: Arc<dyn Handler>, busy_poll: Arc<BusyPoll>, runtime: Handle) -> Dispatcher {
-        Dispatcher { handler, calls: Calls::new(runtime), busy_poll, placeholders: Arc::default() }
+        Dispatcher { handler, calls: Calls::new(runtime), busy_poll }
     }
 
     fn dispatch<R: Fail>(&self, req: &Header, node: INodeNo, reply: R, make: impl FnOnce(Arc<Call<R>>) -> Operation) {
@@ -103,7 +101,7 @@ impl Dispatcher {
 
     fn list<R: DirReply>(&self, req: &Header, dir: INodeNo, fh: FileHandle, offset: u64, room: usize, reply: R) {
         self.dispatch(req, dir, reply, |call| {
-            let listing = Box::new(Items::new(call, self.handler.clone(), self.placeholders.clone(), room));
+            let listing = Box::new(Items::new(call, self.handler.clone(), room));
             Operation::Readdir { handle: handle(fh), offset, plus: R::PLUS, listing }
         });
     }
@@ -112,7 +110,7 @@ impl Dispatcher {
     fn forget_all(&self, nodes: impl IntoIterator<Item = (INodeNo, u64)>) {
         self.busy_poll.received();
         for (INodeNo(node), lookups) in nodes {
-            forget(&*self.handler, NodeId(node), self.placeholders.subtract(NodeId(node), lookups));
+            forget(&*self.handler, NodeId(node), lookups);
         }
         self.busy_poll.poll();
     }
@@ -155,7 +153,7 @@ impl Filesystem for Dispatcher {
         self.ask(req, node, reply, |reply| Operation::Getattr { handle: fh.map(handle), reply });
     }
 
-    fn statx(&self, req: &Header, node: INodeNo, fh: Option<FileHandle>, _: u32, _: StatxMask, reply: ReplyStatx) {
+    fn statx(&self, req: &Header, node: INodeNo, fh: Option<FileHandle>, _: StatxMask, reply: ReplyStatx) {
         self.ask(req, node, reply, |reply| Operation::Getattr { handle: fh.map(handle), reply });
     }
 
@@ -163,18 +161,8 @@ impl Filesystem for Dispatcher {
         &self,
         req: &Header,
         node: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        ctime: Option<SystemTime>,
+        changes: SetAttr,
         fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
         kill_suid: bool,
         reply: ReplyAttr,
     ) {
@@ -182,11 +170,11 @@ impl Filesystem for Dispatcher {
             TimeOrNow::Now => SetTime::Now,
             TimeOrNow::SpecificTime(time) => SetTime::To(timestamp(time)),
         };
+        let SetAttr { mode, uid, gid, size, atime, mtime, ctime, .. } = changes;
         let atime = atime.map(time);
         let mtime = mtime.map(time);
         let ctime = ctime.map(TimeOrNow::SpecificTime).map(time);
-        let mode = mode.map(|mode| (mode & 0o7777) as u16);
-        let set = SetAttributes { mode, uid, gid, size, atime, mtime, ctime };
+        let set = SetAttributes { mode: mode.map(|mode| mode.bits()), uid, gid, size, atime, mtime, ctime };
         let handle = fh.map(handle);
         self.dispatch_as(kill_suid, req, node, reply, |call| Operation::Setattr {
             set,
@@ -204,20 +192,34 @@ impl Filesystem for Dispatcher {
         req: &Header,
         dir: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         _: Owner,
+        _: &[SecurityContext],
         reply: ReplyEntry,
     ) {
+        let mode = full_mode(kind, mode);
         let name = bytes(name);
-        let umask = mask(umask);
+        let umask = umask.bits();
         self.acquire(req, dir, reply, undo_entry, |reply| Operation::Mknod { name, mode, umask, rdev, reply });
     }
 
-    fn mkdir(&self, req: &Header, dir: INodeNo, name: &OsStr, mode: u32, umask: u32, _: Owner, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        req: &Header,
+        dir: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        umask: Mode,
+        _: Owner,
+        _: &[SecurityContext],
+        reply: ReplyEntry,
+    ) {
+        let mode = mode.bits().into();
         let name = bytes(name);
-        let umask = mask(umask);
+        let umask = umask.bits();
         self.acquire(req, dir, reply, undo_entry, |reply| Operation::Mkdir { name, mode, umask, reply });
     }
 
@@ -229,7 +231,16 @@ impl Filesystem for Dispatcher {
         self.ask(req, dir, reply, |reply| Operation::Rmdir { name: bytes(name), reply });
     }
 
-    fn symlink(&self, req: &Header, dir: INodeNo, name: &OsStr, target: &Path, _: Owner, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        req: &Header,
+        dir: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        _: Owner,
+        _: &[SecurityContext],
+        reply: ReplyEntry,
+    ) {
         let name = bytes(name);
         let target = bytes(target.as_os_str());
         self.acquire(req, dir, reply, undo_entry, |reply| Operation::Symlink { name, target, reply });
@@ -269,15 +280,17 @@ impl Filesystem for Dispatcher {
         req: &Header,
         dir: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        OpenFlags(flags): OpenFlags,
         kill_suid: bool,
         _: Owner,
+        _: &[SecurityContext],
         reply: ReplyCreate,
     ) {
+        let mode = full_mode(FileType::RegularFile, mode);
         let name = bytes(name);
-        let umask = mask(umask);
+        let umask = umask.bits();
         let handler = self.handler.clone();
         self.dispatch_as(kill_suid, req, dir, reply, |call| {
             let reply = reply_to(call, move |created| undo_create(&*handler, created));
@@ -289,14 +302,16 @@ impl Filesystem for Dispatcher {
         &self,
         req: &Header,
         dir: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        OpenFlags(flags): OpenFlags,
         _: bool,
         _: Owner,
+        _: &[SecurityContext],
         reply: ReplyCreate,
     ) {
-        let umask = mask(umask);
+        let mode = full_mode(FileType::RegularFile, mode);
+        let umask = umask.bits();
         self.acquire(req, dir, reply, undo_create, |reply| Operation::Tmpfile { mode, umask, flags, reply });
     }
 
@@ -385,10 +400,21 @@ impl Filesystem for Dispatcher {
         self.ask(req, node, reply, |reply| Operation::Statfs { reply });
     }
 
-    fn setxattr(&self, req: &Header, node: INodeNo, name: &OsStr, value: &[u8], flags: i32, _: u32, reply: ReplyEmpty) {
+    fn setxattr(
+        &self,
+        req: &Header,
+        node: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: XattrFlags,
+        _: u32,
+        kill_sgid: bool,
+        reply: ReplyEmpty,
+    ) {
+        let flags = flags.bits();
         let name = bytes(name);
         let value = Bytes::copy_from_slice(value);
-        self.ask(req, node, reply, |reply| Operation::Setxattr { name, value, flags, kill_sgid: false, reply });
+        self.ask(req, node, reply, |reply| Operation::Setxattr { name, value, flags, kill_sgid, reply });
     }
 
     fn getxattr(&self, req: &Header, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -411,11 +437,10 @@ impl Filesystem for Dispatcher {
         owner: LockOwner,
         first: u64,
         last: u64,
-        kind: i32,
-        pid: u32,
+        kind: LockType,
         reply: ReplyLock,
     ) {
-        let lock = FileLock { flock: false, owner: owner.0, first, last, write: is_write(kind), pid };
+        let lock = FileLock { flock: false, owner: owner.0, first, last, write: is_write(kind), pid: 0 };
         self.ask(req, node, reply, |reply| Operation::TestLock { handle: handle(fh), lock, reply });
     }
 
@@ -427,7 +452,7 @@ impl Filesystem for Dispatcher {
         owner: LockOwner,
         first: u64,
         last: u64,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         wait: bool,
         reply: ReplyEmpty,
@@ -442,7 +467,7 @@ impl Filesystem for Dispatcher {
         node: INodeNo,
         fh: FileHandle,
         owner: LockOwner,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         wait: bool,
         reply: ReplyEmpty,
@@ -459,13 +484,19 @@ impl Filesystem for Dispatcher {
         fh: FileHandle,
         offset: u64,
         len: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
+        let mode = mode.bits();
         self.ask(req, node, reply, |reply| Operation::Fallocate { handle: handle(fh), offset, len, mode, reply });
     }
 
-    fn lseek(&self, req: &Header, node: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+    fn lseek(&self, req: &Header, node: INodeNo, fh: FileHandle, offset: u64, whence: Whence, reply: ReplyLseek) {
+        let offset = offset.cast_signed();
+        let whence = match whence {
+            Whence::Data => libc::SEEK_DATA,
+            Whence::Hole => libc::SEEK_HOLE,
+        };
         self.ask(req, node, reply, |reply| Operation::Lseek { handle: handle(fh), offset, whence, reply });
     }
 
@@ -480,7 +511,7 @@ impl Filesystem for Dispatcher {
         target_offset: u64,
         len: u64,
         _: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         let target = NodeId(target.0);
         let target_handle = handle(target_fh);
@@ -495,16 +526,7 @@ impl Filesystem for Dispatcher {
     }
 
     /// After this reply the kernel treats files as always ready.
-    fn poll(
-        &self,
-        _: &Header,
-        _: INodeNo,
-        _: FileHandle,
-        _: PollNotifier,
-        _: PollEvents,
-        _: PollFlags,
-        reply: ReplyPoll,
-    ) {
+    fn poll(&self, _: &Header, _: INodeNo, _: FileHandle, _: PollEvents, _: Option<PollNotifier>, reply: ReplyPoll) {
         reply.error(fuser::Errno::ENOSYS);
     }
 
@@ -556,11 +578,21 @@ fn bytes(name: &OsStr) -> Bytes {
     Bytes::copy_from_slice(name.as_bytes())
 }
 
-fn mask(umask: u32) -> u16 {
-    (umask & 0o777) as u16
+/// A mode with the bits of the file's type, as in `stat`.
+fn full_mode(kind: FileType, permissions: Mode) -> u32 {
+    let kind = match kind {
+        FileType::RegularFile => libc::S_IFREG,
+        FileType::Directory => libc::S_IFDIR,
+        FileType::Symlink => libc::S_IFLNK,
+        FileType::NamedPipe => libc::S_IFIFO,
+        FileType::Socket => libc::S_IFSOCK,
+        FileType::CharDevice => libc::S_IFCHR,
+        FileType::BlockDevice => libc::S_IFBLK,
+    };
+    kind | u32::from(permissions.bits())
 }
 
 /// `None` for an unlock.
-fn is_write(kind: i32) -> Option<bool> {
-    (kind != libc::F_UNLCK).then_some(kind == libc::F_WRLCK)
+fn is_write(kind: LockType) -> Option<bool> {
+    (kind != LockType::Unlock).then_some(kind == LockType::Write)
 }

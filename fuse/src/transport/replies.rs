@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use fuser::{
-    FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite,
-    ReplyXattr, StatxAttr,
+    FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, LockType, ReplyAttr, ReplyCopyFileRange,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek,
+    ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, StatxAttr,
 };
 use weft_core::limits::MAX_NAME;
 use weft_core::namespace::inode::{Attr, Kind};
@@ -17,7 +17,7 @@ use super::calls::Fail;
 use crate::request::{Attributes, Created, Entry, FileLock, Opened, Statfs, Xattr};
 
 /// The preferred I/O size that `stat` reports, and the block size of `statfs`.
-pub(super) const BLOCK_BYTES: u32 = 4096;
+const BLOCK_BYTES: u32 = 4096;
 /// The unit of `st_blocks`.
 const STAT_BLOCK: u64 = 512;
 /// Inode numbers are never reused.
@@ -39,7 +39,7 @@ macro_rules! fail_with_errno {
 }
 
 fail_with_errno!(ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry);
-fail_with_errno!(ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr);
+fail_with_errno!(ReplyCopyFileRange, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr);
 
 impl Respond<()> for ReplyEmpty {
     fn respond(self, (): ()) {
@@ -98,15 +98,15 @@ impl Respond<u32> for ReplyWrite {
     }
 }
 
-impl Respond<u64> for ReplyWrite {
+impl Respond<u64> for ReplyCopyFileRange {
     fn respond(self, copied: u64) {
-        self.written(u32::try_from(copied).unwrap_or(u32::MAX));
+        self.copied(copied);
     }
 }
 
 impl Respond<u64> for ReplyLseek {
     fn respond(self, offset: u64) {
-        self.offset(offset as i64);
+        self.offset(offset);
     }
 }
 
@@ -114,9 +114,9 @@ impl Respond<Option<FileLock>> for ReplyLock {
     fn respond(self, conflict: Option<FileLock>) {
         match conflict {
             Some(FileLock { first, last, write: Some(write), pid, .. }) => {
-                self.locked(first, last, if write { libc::F_WRLCK } else { libc::F_RDLCK }, pid);
+                self.locked(first, last, if write { LockType::Write } else { LockType::Read }, pid);
             }
-            _ => self.locked(0, 0, libc::F_UNLCK, 0),
+            _ => self.locked(0, 0, LockType::Unlock, 0),
         }
     }
 }

@@ -21,16 +21,12 @@ pub(crate) const MAX_REQUEST: u32 = 1 << 20;
 const MAX_BACKGROUND: u16 = 128;
 /// Linux 4.20, the first with requests of [`MAX_REQUEST`] bytes.
 const OLDEST_PROTOCOL: Version = Version(7, 28);
-/// Linux 5.10. READDIRPLUS placeholders need a kernel that rejects an invalid size. Linux 5.5 is the first, but it has
-/// the same protocol version as 5.2.
-const PLACEHOLDER_PROTOCOL: Version = Version(7, 32);
 
 /// The capabilities that are used if the kernel has them. Left out on purpose:
 /// - `ATOMIC_O_TRUNC` would truncate running programs.
 /// - The write-back cache ignores sizes that the server reports.
 /// - `AUTO_INVAL_DATA` drops pages after this mount's own writes too.
 /// - `EXPLICIT_INVAL_DATA`: only the kernel can drop pages and take a new size in one step (see `fs::coherence`).
-/// - `SETXATTR_EXT`: fuser refuses requests that carry its only flag.
 const WANTED: InitFlags = InitFlags::FUSE_ASYNC_DIO
     .union(InitFlags::FUSE_PARALLEL_DIROPS)
     .union(InitFlags::FUSE_DO_READDIRPLUS)
@@ -74,8 +70,7 @@ impl Session {
         let mut config = Config::default();
         config.mount_options = vec![
             MountOption::FSName(options.source.clone()),
-            // `MountOption::Subtype` reaches only the helper, and this reaches the system call too.
-            MountOption::CUSTOM(format!("subtype={}", options.subtype)),
+            MountOption::Subtype(options.subtype.into()),
             MountOption::DefaultPermissions,
         ];
         if options.read_only {
@@ -128,20 +123,11 @@ pub(super) fn negotiate(config: &mut KernelConfig) -> io::Result<()> {
         );
     }
     let refused = |what: &str| io::Error::other(format!("fuser refused the mount's {what}"));
-    config.add_capabilities(wanted(protocol) & offered).map_err(|_| refused("capabilities"))?;
+    config.add_capabilities(WANTED & offered).map_err(|_| refused("capabilities"))?;
     config.set_max_write(MAX_REQUEST).map_err(|_| refused("request size"))?;
     config.set_max_background(MAX_BACKGROUND).map_err(|_| refused("number of background requests"))?;
     tracing::debug!(%protocol, missing = ?(WANTED - offered), "negotiated with the kernel");
     Ok(())
-}
-
-/// The capabilities to use with a kernel of this protocol version.
-fn wanted(protocol: Version) -> InitFlags {
-    if protocol < PLACEHOLDER_PROTOCOL {
-        // Any READDIRPLUS reply may need a placeholder, which this kernel could install as the file's attributes.
-        return WANTED - InitFlags::FUSE_DO_READDIRPLUS - InitFlags::FUSE_READDIRPLUS_AUTO;
-    }
-    WANTED
 }
 
 /// The kernel's connection to a session.
@@ -186,18 +172,5 @@ impl Invalidate for Notifier {
 
     fn has_requests(&self) -> bool {
         self.1.has_requests()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn readdirplus_needs_a_kernel_that_rejects_placeholders() {
-        let plus = InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO;
-        assert_eq!(wanted(OLDEST_PROTOCOL), WANTED - plus);
-        assert_eq!(wanted(Version(7, 31)), WANTED - plus);
-        assert!(wanted(Version(7, 32)).contains(plus));
     }
 }

@@ -643,7 +643,7 @@ impl MetaService {
             // This node must know the volume's tenant.
             map.watch_until(MAP_WAIT, |map| map.volume(volume).is_some()).await;
             let group = self.group(GroupId(wire.group))?;
-            request.allocate(&group, Some(wire.max_bytes).filter(|_| !wire.soft)).await?;
+            request.allocate(&group, (!wire.soft).then_some(wire.max_bytes)).await?;
         }
         let max_bytes = wire.max_bytes;
         let max_inodes = wire.max_inodes;

@@ -161,8 +161,8 @@ pub(super) fn endpoint(socket: Arc<dyn DatagramSocket>, rng: &Arc<dyn Rng>, key:
     let numbers = rng.clone();
     config.cid_generator(move || -> Box<dyn ConnectionIdGenerator> { Box::new(RandomConnectionIds(numbers.clone())) });
     let mut seed = [0; 32];
-    for part in seed.chunks_exact_mut(8) {
-        part.copy_from_slice(&rng.roll().to_be_bytes());
+    for part in seed.as_chunks_mut().0 {
+        *part = rng.roll().to_be_bytes();
     }
     config.rng_seed(Some(seed));
     config.max_udp_payload_size(LARGEST_DATAGRAM).map_err(io::Error::other)?;

@@ -277,7 +277,7 @@ const PLACES: usize = 24;
 
 #[tokio::test]
 async fn a_byte_flipped_anywhere_gives_an_error_or_the_records_of_an_earlier_batch() {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     let kind = kinds().into_iter().find(|kind| kind.name == "fjall").unwrap();
     let value = |batch: u32, n: u32| Bytes::from(format!("{batch} {n} ").repeat(300));
     let key = |n: u32| Bytes::from(format!("key {:08x}", n.wrapping_mul(0x9e37_79b1)));

@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{RecursiveRwLock, RwLock};
 use weft_core::view::{BorrowedOverlay, Changes, View, ViewError};
 
 use super::RecordStore;
@@ -29,7 +29,8 @@ pub(super) type Gate = Arc<RwLock<()>>;
 pub(super) struct WriteBuffer<S: RecordStore> {
     store: S,
     gate: Gate,
-    buffered: RwLock<Buffered>,
+    /// Recursive, because a scan callback may read again.
+    buffered: RecursiveRwLock<Buffered>,
 }
 
 #[derive(Default)]
@@ -47,7 +48,7 @@ impl Buffered {
 
 impl<S: RecordStore> WriteBuffer<S> {
     pub(super) fn before(store: S, gate: Gate) -> WriteBuffer<S> {
-        WriteBuffer { store, gate, buffered: RwLock::default() }
+        WriteBuffer { store, gate, buffered: RecursiveRwLock::default() }
     }
 
     fn flush_buffer(&self, buffered: &mut Buffered) -> Result<(), ViewError> {
@@ -67,8 +68,7 @@ impl<S: RecordStore> WriteBuffer<S> {
     }
 
     fn read<T>(&self, ask: impl FnOnce(&dyn View) -> T) -> T {
-        // Recursive, because a scan callback may read again.
-        let buffered = self.buffered.read_recursive();
+        let buffered = self.buffered.read();
         ask(&BorrowedOverlay { base: &self.store, changes: &buffered.changes })
     }
 }
@@ -122,7 +122,7 @@ impl<S: RecordStore> RecordStore for WriteBuffer<S> {
             return self.store.snapshot();
         }
 
-        let buffered = self.buffered.read_recursive();
+        let buffered = self.buffered.read();
         Ok(Arc::new(BufferedSnapshot { base: self.store.snapshot()?, changes: buffered.changes.clone() }))
     }
 

@@ -67,8 +67,8 @@ pub(super) fn issue_time(clock: &dyn Clock) -> Result<i64, Refusal> {
 /// 32 random bytes.
 pub(super) fn random_secret(rng: &dyn Rng) -> Secret {
     let mut key = Zeroizing::new([0; 32]);
-    for part in key.chunks_exact_mut(8) {
-        part.copy_from_slice(&rng.roll().to_be_bytes());
+    for part in key.as_chunks_mut().0 {
+        *part = rng.roll().to_be_bytes();
     }
     Secret::new(&key[..])
 }

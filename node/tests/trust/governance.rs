@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_client::governance::{Change, PolicyUpdate};
 use weft_client::{Client, Cred, Error, Ino, Refusal, RenameMode, Volume};
 use weft_core::ids::Seq;

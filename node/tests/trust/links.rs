@@ -292,7 +292,7 @@ async fn a_user_certificate_is_rejected_as_a_server() {
 /// A TLS server configuration for any certificate.
 pub(crate) fn as_server(held: &Identity) -> Arc<rustls::ServerConfig> {
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(held.key.to_vec());
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = weft_proto::trust::provider();
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use weft_client::Cred;
 use weft_client::fs::Fs;
 use weft_client::health::{self, ClusterState};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use weft_client::fs::Fs;
 use weft_client::health::{self, ClusterState, Problem};

@@ -1,6 +1,6 @@
 //! The drill in which a whole host fails: a cluster that says it survives that must do so.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use weft_client::health;
 

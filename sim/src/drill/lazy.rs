@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use weft_client::fs::Fs;
 use weft_client::storage::{LazyMirror, StorageCommand};
 use weft_client::{Client, ConnectOptions, Cred, Volume};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use weft_client::fs::Fs;
 use weft_client::{Client, ConnectOptions, Cred, Credential, Error, Name, NewUser, Refusal, Volume};
 use weft_core::limits::MAX_INLINE;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use weft_client::handover::FailoverOptions;
 use weft_core::ids::GroupId;
 use weft_core::image::import::Phase;

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use rand::Rng;
+use rand::RngExt;
 use weft_client::fs::Fs;
 use weft_client::{Client, Cred, Refusal};
 use weft_core::ids::SiteId;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 use weft_client::health::{self, ClusterState};
 use weft_client::{ClusterMap, NodeId};

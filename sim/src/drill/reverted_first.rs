@@ -1,6 +1,6 @@
 //! The drill in which all chunk nodes fail, and the last one returns first, from an older copy.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use weft_core::site::{Node, NodeStatus};

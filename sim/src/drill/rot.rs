@@ -1,7 +1,7 @@
 //! The drill in which a record rots while its node is down. A start does not read it, and crashes interrupt both the
 //! search for it and the repair.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use weft_node::records;
 

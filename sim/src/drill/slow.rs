@@ -1,6 +1,6 @@
 //! The drill in which every disk stays slow: a node joins, one catches up, all restart, and one is drained.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{Operator, unavailable};
 use crate::run::Violation;

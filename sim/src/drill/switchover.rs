@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_client::fs::Fs;
 use weft_client::{Client, ConnectOptions, Cred};
 use weft_core::image::import::Import;

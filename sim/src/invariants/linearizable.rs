@@ -167,7 +167,7 @@ pub fn check<M: Model>(calls: &[Call<M::Op, M::Answer>], effort: u64) -> Verdict
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

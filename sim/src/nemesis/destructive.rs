@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use turmoil::Sim;
 use weft_core::ids::GroupId;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 use weft_core::ids::{ClientId, Ino, SpaceId, VolumeId};
 use weft_core::limits::LEASE_MS;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_core::ids::GroupId;
 use weft_node::env::{self, WriteDone};
 use weft_node::meta::log::{LogError, LogSettings, SegmentLog};

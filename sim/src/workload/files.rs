@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_client::{Cred, Error, Found, Ino, Name, RenameMode, Volume};
 use weft_core::limits::COMPACT_FROM;
 

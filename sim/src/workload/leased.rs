@@ -10,7 +10,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_client::{Client, ConnectOptions, Cred, Error, Ino, Name, Volume};
 use weft_core::refusal::Refusal;
 

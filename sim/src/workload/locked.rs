@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_client::{Cred, Error, File, Ino, Lock, LockKind, Name, Span, Volume};
 
 use super::{Outcome, Shared, connect, connect_as, directory, read_name};

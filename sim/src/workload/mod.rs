@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Error, Found, Ino, Name, Volume};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_client::{
     Attr, Cred, Error, Expect, FileMetadata, Found, Ino, Name, Refusal, SetAttr, Source, Switch, Volume,
 };

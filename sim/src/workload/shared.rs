@@ -5,7 +5,7 @@
 //! unless the owner is changing them.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_client::{Cred, Error, Ino, Name, Volume};
 
 use super::{Shared, differs, leased, read_name, worker_of};

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_client::{ChangeKind, Client, Cred, Error, Ino, Name, Volume};
 
 use super::{Outcome, Shared, connect, connect_as, directory};

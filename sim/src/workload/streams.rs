@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_client::fs::Fs;
 use weft_client::{Client, Cred, Refusal};
 use weft_kafka::batch::{Batch, Sequence};

@@ -1,6 +1,6 @@
 //! Small seeded mutations of an input.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// Maximum length of a mutated input.

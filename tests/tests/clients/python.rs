@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use weft_tests::tools::python_requirements;
+use weft_tests::tools::{python_requirements, target_directory};
 use weft_tests::{Cluster, Shell, guide_code};
 
 const PACKAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/python");
 
 /// A shell whose Python has the tests' dependencies, those of a further list, and the module that Cargo built.
 fn python(cluster: &Cluster, more: Option<&str>) -> Shell {
-    let module = std::env::current_exe().unwrap().with_file_name("libweft_python.so");
+    let module = weft_tests::built().join("libweft_python.so");
     let shell = cluster.shell().with("MODULE", module).with("PACKAGE", PACKAGE);
     shell.run(r#"mkdir lib; cp -r "$PACKAGE/python/weft" lib; ln -s "$MODULE" lib/weft/_native.abi3.so"#);
     let lists = ["requirements.txt"].into_iter().chain(more);
@@ -106,7 +106,7 @@ fn spark_and_r_use_a_mount() {
 #[ignore = "long tier: builds the package twice, optimised"]
 fn pip_installs_a_wheel_and_a_git_url() {
     let cluster = Cluster::start(1);
-    let target = std::env::current_exe().unwrap().ancestors().nth(3).unwrap().join("wheel");
+    let target = target_directory().join("wheel");
     let shell = cluster.shell().with("PACKAGE", PACKAGE).with("CARGO_TARGET_DIR", target);
     shell.run(r#"python3 -m venv builder; builder/bin/pip wheel --no-deps "$PACKAGE""#);
     for source in

@@ -16,7 +16,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_tests::{Cluster, OPTIMISED, say, unshare_fd_table, wait_for};
 
 const APPENDERS: u64 = 4;

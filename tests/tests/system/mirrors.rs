@@ -66,7 +66,7 @@ pub(crate) fn status(site: &Cluster, volume: &str) -> serde_json::Value {
 
 /// Writes an incompressible file that shares no data with those of other seeds.
 pub(crate) fn noise(path: PathBuf, seed: u64, len: u64) {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     let mut bytes = vec![0u8; len as usize];
     rand::rngs::SmallRng::seed_from_u64(seed).fill(&mut bytes[..]);
     fs::write(path, bytes).expect("write a file");

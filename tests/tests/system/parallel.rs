@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Ino, Name, RenameMode};
 use weft_core::entry::{Command, Entry};
 use weft_core::ids::GroupId;

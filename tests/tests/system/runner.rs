@@ -18,22 +18,24 @@ case $* in
 esac
 "#;
 
-/// A directory with the harness as `deps/one` and `deps/two`.
+const OUT: &str = "build/package/hash/out";
+
+/// A directory with the harness as `one` and `two`, where Cargo would put them.
 fn target() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let script = r#"mkdir deps; printf %s "$0" | tee deps/one >deps/two; chmod +x deps/*; touch ran"#;
-    assert!(Command::new("sh").args(["-c", script, HARNESS]).current_dir(&dir).status().unwrap().success());
+    let script = r#"touch ran; mkdir -p "$1"; cd "$1"; printf %s "$0" | tee one >two; chmod +x one two"#;
+    assert!(Command::new("sh").args(["-c", script, HARNESS, OUT]).current_dir(&dir).status().unwrap().success());
     dir
 }
 
-/// Runs a script that has `$TOOLS` and `$DEPS`, with a log file as its output. Returns its success and the log.
+/// Runs a script that has `$TOOLS` and `$OUT`, with a log file as its output. Returns its success and the log.
 fn run(dir: &Path, script: &str) -> (bool, String) {
     let log = dir.join("log");
     let file = File::create(&log).unwrap();
 
     let mut shell = Command::new("bash");
     shell.args(["-ec", script]).current_dir(dir).env_remove("NEXTEST");
-    shell.env("TOOLS", env!("CARGO_MANIFEST_DIR")).env("DEPS", dir.join("deps")).env("RAN", dir.join("ran"));
+    shell.env("TOOLS", env!("CARGO_MANIFEST_DIR")).env("OUT", dir.join(OUT)).env("RAN", dir.join("ran"));
     let status = shell.stdout(file.try_clone().unwrap()).stderr(file).status().unwrap();
 
     (status.success(), fs::read_to_string(log).unwrap())
@@ -43,14 +45,14 @@ fn run(dir: &Path, script: &str) -> (bool, String) {
 fn a_log_file_keeps_the_output_of_a_failed_test() {
     let dir = target();
     for flag in ["--nocapture", "--quiet"] {
-        let (passed, log) = run(dir.path(), &format!(r#"TESTS=fails "$TOOLS/runner.sh" "$DEPS/one" {flag}"#));
+        let (passed, log) = run(dir.path(), &format!(r#"TESTS=fails "$TOOLS/runner.sh" "$OUT/one" {flag}"#));
         assert!(!passed && log.contains("the cause\n") && log.contains("0 passed; 1 failed"), "{flag}: {log}");
     }
 }
 
 #[test]
 fn a_test_that_hangs_fails_at_the_limit() {
-    let (passed, log) = run(target().path(), r#"TESTS=hangs WEFT_TEST_TIMEOUT_S=1 "$TOOLS/runner.sh" "$DEPS/one""#);
+    let (passed, log) = run(target().path(), r#"TESTS=hangs WEFT_TEST_TIMEOUT_S=1 "$TOOLS/runner.sh" "$OUT/one""#);
     assert!(!passed && log.contains("timed out after 1 s") && log.contains("0 passed; 1 failed"), "{log}");
 }
 
@@ -58,7 +60,7 @@ fn a_test_that_hangs_fails_at_the_limit() {
 fn ignored_tests_are_reported_with_their_reasons_and_never_as_passed() {
     let dir = target();
     for flag in ["--nocapture", "--quiet"] {
-        let script = format!(r#"TESTS="heavy mounts plain" "$TOOLS/runner.sh" "$DEPS/one" {flag}"#);
+        let script = format!(r#"TESTS="heavy mounts plain" "$TOOLS/runner.sh" "$OUT/one" {flag}"#);
         let (passed, log) = run(dir.path(), &script);
         assert!(passed && log.contains("1 passed; 0 failed; 2 ignored"), "{flag}: {log}");
         assert!(log.contains("test mounts ... ignored, system tier: needs a mount"), "{flag}: {log}");
@@ -69,8 +71,8 @@ fn ignored_tests_are_reported_with_their_reasons_and_never_as_passed() {
 fn one_queue_runs_a_tier_of_several_binaries_each_in_its_own_environment() {
     let dir = target();
     let script = r#"mkdir queue a b; export WEFT_TEST_TIER=system WEFT_TEST_QUEUE=$PWD/queue
-        (cd a; TESTS="heavy mounts plain" "$TOOLS/runner.sh" "$DEPS/one")
-        (cd b; TESTS=mounts "$TOOLS/runner.sh" "$DEPS/two")
+        (cd a; TESTS="heavy mounts plain" "$TOOLS/runner.sh" "$OUT/one")
+        (cd b; TESTS=mounts "$TOOLS/runner.sh" "$OUT/two")
         test ! -s ran
         "$TOOLS/queue.sh" queue"#;
 

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_tests::{Ballast, Cluster, LinkProfile, Relay, number, run, say, unshare_fd_table, wait_for};
 
 use crate::mirrors::{WAN_LINK, caught_up, noise, status, trust};

@@ -52,7 +52,7 @@ pub(crate) struct Bucket {
 /// The bucket or container `url`, which is `SCHEME://NAME`.
 pub(crate) fn connect(url: &str, access: &Access) -> Result<Bucket> {
     // An error means that there is one already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = rustls::crypto::CryptoProvider::clone(&weft_proto::trust::provider()).install_default();
 
     let unsupported = || Error::Invalid(format!("{url} is not supported: use a directory, s3://, gs:// or az://"));
     let provider = Provider::of(url).ok_or_else(unsupported)?;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rustix::fs::{Advice, fadvise};
 use serde::Serialize;
 
@@ -63,7 +63,7 @@ struct Bench {
 pub(crate) async fn run(args: BenchArgs) -> Result<(), Failure> {
     let mut interrupts = Interrupts::take()?;
     let interrupted = Arc::new(AtomicBool::new(false));
-    let dir = args.path.join(format!("weft-bench-{:08x}", SmallRng::from_os_rng().next_u32()));
+    let dir = args.path.join(format!("weft-bench-{:08x}", rand::make_rng::<SmallRng>().next_u32()));
     let doing = format!("run the benchmark in {}", args.path.display());
     fs::create_dir(&dir).doing(&doing)?;
 

@@ -34,7 +34,8 @@ fn warm(args: &WarmArgs) -> Result<(), Failure> {
 
     let progress = Progress::new(args.json);
     let failures = FailureLog::default();
-    let entries = Mutex::new(args.paths.iter().flat_map(|path| walkdir::WalkDir::new(path).same_file_system(true)));
+    let walk = |path| walkdir::WalkDir::new(path).same_file_system(true).max_open(16);
+    let entries = Mutex::new(args.paths.iter().flat_map(walk));
     let next = || entries.lock().ok()?.next();
 
     let work = || {

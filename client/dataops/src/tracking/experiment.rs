@@ -292,7 +292,7 @@ impl Tracking {
 fn next_number(taken: u32) -> ExperimentId {
     let least = ((now_ms() / 1000 - EPOCH_S).clamp(0, u32::MAX.into()) as u32).max(taken.saturating_add(1));
     let next = |last: u32| least.max(last.saturating_add(1));
-    let last = LAST_NUMBER.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
+    let last = LAST_NUMBER.try_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
     ExperimentId(next(last.unwrap_or_else(|last| last)))
 }
 

@@ -19,6 +19,8 @@ use crate::error::{At, Error, Result, blocking};
 
 /// Local entries that are listed in one trip to a blocking thread.
 const LOCAL_BATCH: usize = 256;
+/// A deep tree must not use up the descriptors.
+const OPEN_DIRECTORIES: usize = 16;
 
 pub(super) struct Source {
     pub(super) path: PathBuf,
@@ -159,7 +161,7 @@ impl Source {
 }
 
 fn walk_local(top: &Path) -> BoxStream<'static, Result<Source>> {
-    let entries = WalkDir::new(top).min_depth(1).sort_by_file_name().into_iter();
+    let entries = WalkDir::new(top).min_depth(1).max_open(OPEN_DIRECTORIES).sort_by_file_name().into_iter();
     let batches = stream::try_unfold(entries, |mut entries| {
         blocking(move || {
             let batch: Vec<Result<Source>> = entries.by_ref().take(LOCAL_BATCH).map(local_entry).collect();
@@ -169,11 +171,12 @@ fn walk_local(top: &Path) -> BoxStream<'static, Result<Source>> {
     batches.try_flatten().boxed()
 }
 
-fn local_entry(entry: walkdir::Result<walkdir::DirEntry>) -> Result<Source> {
-    let described = entry.and_then(|entry| Ok(Source::from_metadata(entry.path().into(), &entry.metadata()?)));
-    described.map_err(|error| Error::Local {
+fn local_entry(entry: Result<walkdir::DirEntry, walkdir::Error>) -> Result<Source> {
+    let entry = entry.map_err(|error| Error::Local {
         path: error.path().map(Path::to_path_buf).unwrap_or_default(),
         // Only a walk that follows symlinks has errors of another kind.
         source: error.into_io_error().unwrap_or_else(|| io::ErrorKind::Other.into()),
-    })
+    })?;
+    let path = entry.path();
+    Ok(Source::from_metadata(path.into(), &std::fs::symlink_metadata(path).at(path)?))
 }

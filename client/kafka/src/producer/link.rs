@@ -33,7 +33,7 @@ impl Link {
         stream.set_nodelay(true)?;
         let Some(certificate) = &gateway.certificate else { return Ok(Link(Box::new(stream))) };
 
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = weft_proto::trust::provider();
         let pinned = Pinned(BASE64_STANDARD.decode(certificate).map_err(io::Error::other)?, provider.clone());
         let builder =
             rustls::ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13]);

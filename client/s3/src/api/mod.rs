@@ -368,7 +368,7 @@ impl S3 for Api {
                 .map(|kind| with_checksums!(Checksum { checksum_type: Some(kind), ..Default::default() }, checksums)),
             e_tag: Some(object.etag()),
             last_modified: Some(object.modified()),
-            object_parts: Some(parts).filter(|_| !sizes.is_empty()),
+            object_parts: (!sizes.is_empty()).then_some(parts),
             object_size: Some(object.attr.size as i64),
             storage_class: Some(StorageClass::from_static(StorageClass::STANDARD)),
             ..Default::default()

@@ -83,7 +83,7 @@ pub fn garbage(view: &dyn View, space: SpaceId, chunks: &[ChunkId]) -> Result<Ve
     for chunk in chunks {
         match chunk_state(view, space, *chunk)? {
             ChunkState::Unknown if imported.includes(chunk.client) => {
-                found.extend(Some(*chunk).filter(|_| is_here && !imported.may_arrive));
+                found.extend((is_here && !imported.may_arrive).then_some(*chunk));
             }
             // A former source may get its own chunks back from its successor.
             ChunkState::Abandoned | ChunkState::Open | ChunkState::Unknown if imported.may_arrive => {}

@@ -216,7 +216,9 @@ impl fmt::Debug for Trust {
     }
 }
 
-pub(super) fn provider() -> Arc<CryptoProvider> {
+/// The cryptography of every TLS connection.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds quickly (decision 0017)")]
+pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

@@ -26,7 +26,7 @@ pub use bundle::{parse_bundle, print_bundle};
 pub use credential::{Credential, CredentialError};
 pub use expired::{sign_renewal, verify_renewal};
 pub use handshakes::{PendingHandshake, PendingHandshakes};
-pub use keys::{Identity, NewKey, Now, Trust, new_key};
+pub use keys::{Identity, NewKey, Now, Trust, new_key, provider};
 pub use names::{Name, NodeName, UserName};
 pub use permits::{Permit, Permits};
 pub use secure::{HandshakeObserver, Limits, SecureDial, secured};

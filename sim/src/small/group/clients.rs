@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use weft_core::entry::{Caller, Command, Cred, Entry};
 use weft_core::ids::{ClientId, Seq, SpaceId, VolumeId};

@@ -1,6 +1,6 @@
 //! Clones: created from any snapshot, modified like other volumes, flattened and deleted.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use weft_core::entry::Command;
 use weft_core::ids::{Epoch, VolumeId};

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_core::entry::{Command, Cred, Entry};
 use weft_core::ids::{ChunkId, ClientId, Epoch, Ino, SiteId, SpaceId};
 use weft_core::machine;

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_core::codec;
 use weft_core::entry::{Command, Cred, Entry};
 use weft_core::ids::{ChunkId, ClientId, Epoch, Ino, SpaceId, VolumeId};

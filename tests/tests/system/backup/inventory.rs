@@ -94,7 +94,7 @@ fn described(shell: &Shell, command: &str) -> Vec<String> {
 pub(crate) fn files(shell: &Shell) -> BTreeSet<String> {
     let nodes = shell.run("echo $WEFT_CONNECT");
     let credential = shell.run("echo ${WEFT_CREDENTIAL:-}");
-    let credential = Some(Path::new(&credential)).filter(|_| !credential.is_empty());
+    let credential = (!credential.is_empty()).then(|| Path::new(&credential));
 
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let connector = Connector::from_env_or(Some(&nodes), credential).unwrap();
@@ -122,7 +122,7 @@ async fn describe_tree(fs: &Fs, root: &Path, lines: &mut BTreeSet<String>) -> Ve
     for entry in entries {
         let path = entry.path();
         if entry.is_junction() && path != root {
-            below.extend(Some(path.into()).filter(|_| is_live && path != Path::new("/").join(LOAD)));
+            below.extend((is_live && path != Path::new("/").join(LOAD)).then(|| path.into()));
             continue;
         }
 

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_tests::{Cluster, Shell, ends, make_tree, number, say, signal};
 
 use super::inventory::{assert_same, files};

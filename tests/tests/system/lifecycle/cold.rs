@@ -1,7 +1,7 @@
 //! A large file in the main volume, which moves to a tier and back while the steps go on. The model does not know it.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 
 use super::model::MAIN;

@@ -26,7 +26,7 @@ mod ways;
 mod writers;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_tests::{Cluster, number};
 
 use self::cold::Cold;

@@ -1,7 +1,7 @@
 //! A user of an identity provider, who joins and leaves a group while the steps go on. The model does not know them.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_client::fs::Fs;
 use weft_client::sign_in::{CredentialRequest, SignIn};
 use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Credential, KeyType, User};

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use weft_dataops::governance::audit::{self, Filter, Record};
 

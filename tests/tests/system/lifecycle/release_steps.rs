@@ -1,6 +1,6 @@
 //! The random steps with releases, runs, the topic and the quota.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use super::contents::{Contents, DATASETS, Input, MODELS, STREAMS, has_input};

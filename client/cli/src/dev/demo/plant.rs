@@ -1,7 +1,7 @@
 //! The demonstration's synthetic data, and a model of it: machines fail when they run hot.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 pub(super) const HEADER: &str = "celsius,failed";
 

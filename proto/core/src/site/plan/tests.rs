@@ -500,8 +500,8 @@ fn pair() -> ClusterMap {
     let mut map = site(3);
     settle(&mut map, &all_alive(3));
     let members = [1, 2].map(|id| PgMember { replica: node(id).replica(), state: MemberState::Serving });
-    map.pgs.truncate(0);
-    map.pasts.truncate(0);
+    map.pgs.clear();
+    map.pasts.clear();
     set_pg(&mut map, Pg { id: PgId(1), factor: 2, epoch: PgEpoch(1), members: members.into() });
     map
 }

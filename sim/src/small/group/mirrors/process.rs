@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use rand::Rng;
+use rand::RngExt;
 use weft_core::broken::Variant;
 use weft_core::entry::Command;
 use weft_core::ids::{ChunkId, ClientId, PgId, SlotId, SpaceId};
