@@ -99,7 +99,8 @@ impl Server {
             let Ok((scheme, host)) = self.requested_origin(call) else { return None };
             Some(format!("{scheme}://{}:{}", host.host(), self.options.console_port?))
         });
-        let Some(Ok(location)) = console.map(|url| HeaderValue::try_from(format!("{url}/experiments"))) else {
+        let Some(Ok(location)) = console.map(|url| HeaderValue::try_from(format!("{url}/experiments").into_bytes()))
+        else {
             return text(
                 StatusCode::OK,
                 "Weft serves MLflow at /mlflow, the Hub at /hub and Iceberg at /iceberg. Its console shows the runs.",

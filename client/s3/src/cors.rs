@@ -90,7 +90,7 @@ impl Ask {
             (header::ACCESS_CONTROL_MAX_AGE, rule.max_age_seconds.map(|age| age.to_string()).unwrap_or_default()),
         ];
         let values = values.into_iter().filter(|(_, value)| !value.is_empty());
-        Some(values.filter_map(|(name, value)| Some((name, HeaderValue::try_from(value).ok()?))).collect())
+        Some(values.filter_map(|(name, value)| Some((name, HeaderValue::from_bytes(value.as_bytes()).ok()?))).collect())
     }
 }
 

@@ -134,7 +134,7 @@ fn query_headers(uri: &Uri) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
             Algorithm::of_header(&name).is_some_and(|known| known.is_ok_and(|known| known.of_nothing() == value));
 
         let is_wanted = is_header && !is_placeholder && !SIGNATURE.contains(&name.as_str());
-        Some((name.parse().ok().filter(|_| is_wanted)?, value.try_into().ok()?))
+        Some((name.parse().ok().filter(|_| is_wanted)?, HeaderValue::from_bytes(value.as_bytes()).ok()?))
     })
 }
 
@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     fn fix_of(name: &str, value: &str) -> Option<Fix> {
-        fix(name, &HeaderValue::try_from(value).unwrap())
+        fix(name, &HeaderValue::from_bytes(value.as_bytes()).unwrap())
     }
 
     #[test]
@@ -284,7 +284,7 @@ mod tests {
             name in prop::sample::select(vec!["range", "expires", "if-modified-since", COPY_SOURCE, "content-type"]),
             value in "([a/%é_]|%2F|bytes=0-1|,|\\?versionId=){1,6}|(0001|1969|9999)-12-31T23:59:59(Z|-23:00)",
         ) {
-            let headers = HeaderMap::from_iter([(HeaderName::from_static(name), value.try_into().unwrap())]);
+            let headers = HeaderMap::from_iter([(HeaderName::from_static(name), value.into_bytes().try_into().unwrap())]);
             let repaired = repaired(headers, &mut Extensions::new());
             prop_assert!(name == COPY_SOURCE && repaired.contains_key(name) || !needs_repair(&repaired));
         }

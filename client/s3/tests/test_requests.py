@@ -4,6 +4,7 @@ import base64
 import hashlib
 import os
 import zlib
+from urllib.parse import quote
 
 import pytest
 import urllib3
@@ -222,3 +223,22 @@ def test_a_control_character_in_a_name_does_not_fail_a_plain_listing(call):
     assert call("PUT", "/a%01b").status == 200
     listing = call("GET", "?list-type=2")
     assert (listing.status, b"<Key>a\x01b</Key>" in listing.data) == (200, True)
+
+
+def test_headers_from_a_query_or_a_form_may_have_any_letters(s3, call, bucket):
+    value = 'attachment; filename="é.txt"'
+
+    def disposition(target):
+        return call("GET", target).headers.get("Content-Disposition", "").encode("latin-1").decode()
+
+    assert call("PUT", f"/query?content-disposition={quote(value)}", b"data", presigned=True).status == 200
+    assert disposition("/query") == value
+
+    assert call("PUT", "/plain", b"data").status == 200
+    assert disposition(f"/plain?response-content-disposition={quote(value)}") == value
+
+    fields = {"Content-Disposition": value, "success_action_redirect": "http://localhost/é"}
+    form = s3.generate_presigned_post(bucket, "form", fields, [{name: text} for name, text in fields.items()])
+    body, kind = urllib3.encode_multipart_formdata(form["fields"] | {"file": ("f", b"data")})
+    assert HTTP.request("POST", form["url"], body=body, headers={"Content-Type": kind}).status == 303
+    assert disposition("/form") == value

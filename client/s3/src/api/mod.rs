@@ -138,7 +138,7 @@ impl S3 for Api {
 
     async fn create_bucket(&self, request: S3Request<CreateBucketInput>) -> Reply<CreateBucketOutput> {
         bucket::create(&caller(&request)?.fs, &self.buckets, &request.input.bucket).await?;
-        reply(CreateBucketOutput { location: Some(format!("/{}", request.input.bucket)) })
+        reply(CreateBucketOutput { location: Some(format!("/{}", urlencoding::encode(&request.input.bucket))) })
     }
 
     async fn delete_bucket(&self, request: S3Request<DeleteBucketInput>) -> Reply<DeleteBucketOutput> {
@@ -288,7 +288,10 @@ impl S3 for Api {
         for (name, value) in overrides.into_iter().filter_map(|(name, value)| Some((name, value?))) {
             headers.insert(
                 name,
-                value.try_into().map_err(|_| s3_error!(InvalidArgument, "response-{name} is not a header value"))?,
+                value
+                    .into_bytes()
+                    .try_into()
+                    .map_err(|_| s3_error!(InvalidArgument, "response-{name} is not a header value"))?,
             );
         }
 

@@ -124,7 +124,7 @@ fn base_name(path: &str) -> &str {
 fn as_headers(fields: &Fields) -> S3Result<HeaderMap> {
     let is_header = |name: &str| is_stored(name) || name == "content-md5" || name.starts_with("x-amz-");
     let convert = |(name, value): (&String, &String)| {
-        let header = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
+        let header = HeaderName::try_from(name).ok().zip(HeaderValue::from_bytes(value.as_bytes()).ok());
         header.ok_or_else(|| s3_error!(InvalidArgument, "the field {name} cannot be a header"))
     };
     fields.iter().filter(|(name, _)| is_header(name)).map(convert).collect()
@@ -140,7 +140,8 @@ fn answer(fields: &Fields, bucket: &str, key: &str, etag: &str) -> S3Result<Http
         let query = form_urlencoded::Serializer::new(String::new())
             .extend_pairs([("bucket", bucket), ("key", key), ("etag", etag)])
             .finish();
-        HeaderValue::try_from(format!("{url}{}{query}{fragment}", if url.contains('?') { '&' } else { '?' })).ok()
+        let location = format!("{url}{}{query}{fragment}", if url.contains('?') { '&' } else { '?' });
+        HeaderValue::from_bytes(location.as_bytes()).ok()
     });
 
     let mut response = HttpResponse::new(Body::empty());
