@@ -50,7 +50,8 @@ def test_a_running_consumer_gets_every_new_record():
         while missing:
             assert time.monotonic() < deadline, missing
             missing -= {message.value() for message in consumer.consume(15, 0.1)}
-        consumer.commit(asynchronous=False)
+        # The records may arrive before the consumer has joined its group again.
+        until(lambda: consumer.poll(0.1) is None and committed(consumer, 35))
 
     # The former member would hold up the rebalance for its whole session.
     weft("volume", "promote", "undone", "--as", "streams")
