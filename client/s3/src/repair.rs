@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
 use parking_lot::Mutex;
-use s3s::dto::{Range, Timestamp, TimestampFormat};
+use s3s::dto::{GetObjectInput, Range, Timestamp, TimestampFormat};
 use s3s::route::S3Route;
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
 use time::format_description::well_known::Rfc2822;
@@ -59,6 +59,31 @@ pub(crate) struct Again(Arc<Mutex<Option<Request<Body>>>>);
 impl Again {
     pub(crate) fn take(self) -> Option<Request<Body>> {
         self.0.lock().take()
+    }
+}
+
+/// The headers that the `response-*` parameters of a download ask for. `s3s` would refuse values that are not ASCII.
+#[derive(Clone, Default)]
+pub(crate) struct Overrides(pub(crate) HeaderMap);
+
+impl Overrides {
+    pub(crate) fn take(input: &mut GetObjectInput) -> S3Result<Overrides> {
+        let asked = [
+            ("cache-control", input.response_cache_control.take()),
+            ("content-disposition", input.response_content_disposition.take()),
+            ("content-encoding", input.response_content_encoding.take()),
+            ("content-language", input.response_content_language.take()),
+            ("content-type", input.response_content_type.take()),
+        ];
+
+        let mut headers = HeaderMap::new();
+        for (name, value) in asked {
+            let Some(value) = value else { continue };
+            let value = HeaderValue::from_bytes(value.as_bytes())
+                .map_err(|_| s3_error!(InvalidArgument, "response-{name} is not a header value"))?;
+            headers.insert(name, value);
+        }
+        Ok(Overrides(headers))
     }
 }
 

@@ -16,10 +16,11 @@ use prometheus_client::registry::Registry;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::config::{S3Config, StaticConfigProvider};
+use s3s::dto::GetObjectInput;
 use s3s::host::{S3Host, VirtualHost};
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::validation::NameValidation;
-use s3s::{Body, HttpResponse, S3Error, S3Result, s3_error};
+use s3s::{Body, HttpResponse, S3Error, S3Request, S3Result, s3_error};
 use tokio::net::TcpListener;
 use weft_client::Identities;
 use weft_client::fs::Fs;
@@ -29,7 +30,7 @@ use weft_oidc::jobs::JobVerifier;
 use crate::api::Api;
 use crate::body::Progress;
 use crate::error::{custom, of_valid_key};
-use crate::repair::{self, Again, Repair, Verified};
+use crate::repair::{self, Again, Overrides, Repair, Verified};
 use crate::{Options, body, bucket, checks, cors, form, patience, sts};
 
 /// For each piece of a request's body.
@@ -272,6 +273,11 @@ impl S3Access for Gate {
         let address = cx.extensions_mut().get::<IpAddr>().copied();
         let caller = of_valid_key(self.0.caller_via(&key, "s3", address).await)?;
         cx.extensions_mut().insert(caller);
+        Ok(())
+    }
+
+    async fn get_object(&self, request: &mut S3Request<GetObjectInput>) -> S3Result<()> {
+        request.extensions.insert(Overrides::take(&mut request.input)?);
         Ok(())
     }
 }

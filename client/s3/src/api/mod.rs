@@ -24,6 +24,7 @@ use crate::list::{MAX_KEYS, Query};
 use crate::metadata::{self, Metadata, digest, etag, etag_of, header_map};
 use crate::multipart::check_part_number;
 use crate::read::{Conditions, Object, check_version};
+use crate::repair::Overrides;
 use crate::write::Precondition;
 use crate::{cors, tags};
 
@@ -268,8 +269,9 @@ impl S3 for Api {
         ))
     }
 
-    async fn get_object(&self, request: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {
+    async fn get_object(&self, mut request: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {
         let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        let overrides: Overrides = request.extensions.remove().unwrap_or_default();
         let input = request.input;
         check_version(input.version_id.as_deref())?;
 
@@ -277,23 +279,7 @@ impl S3 for Api {
         object.check(conditions!(input), false)?;
         let Selection { bytes, content_range, parts_count, mut headers } =
             select(&object, input.range, input.part_number, input.checksum_mode.is_some())?;
-
-        let overrides = [
-            ("cache-control", input.response_cache_control),
-            ("content-disposition", input.response_content_disposition),
-            ("content-encoding", input.response_content_encoding),
-            ("content-language", input.response_content_language),
-            ("content-type", input.response_content_type),
-        ];
-        for (name, value) in overrides.into_iter().filter_map(|(name, value)| Some((name, value?))) {
-            headers.insert(
-                name,
-                value
-                    .into_bytes()
-                    .try_into()
-                    .map_err(|_| s3_error!(InvalidArgument, "response-{name} is not a header value"))?,
-            );
-        }
+        headers.extend(overrides.0);
 
         let output = GetObjectOutput {
             accept_ranges: Some("bytes".into()),
