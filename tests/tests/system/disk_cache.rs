@@ -23,6 +23,9 @@ fn a_second_pass_asks_the_nodes_for_no_bytes() {
     assert_eq!((warmed["files"].as_u64(), warmed["bytes"].as_u64()), (Some(2), Some(5 * MIB + (70 << 10))));
     shell.fails("mkdir other; weft mount --cache-dir cache other", "another mount is using it");
     shell.fails("weft warm data", "not in a Weft mount with a disk cache");
+    let closed = format!("{}/closed", mount.path.display());
+    let as_owner = "setpriv --bounding-set -dac_override,-dac_read_search";
+    shell.fails(&format!("mkdir -m 0 {closed}; {as_owner} weft warm {closed}/.."), "Permission denied");
     mount.unmount();
 
     let mut mount = cluster.mount_with(None, &["--cache-dir", &cache]);

@@ -47,7 +47,11 @@ fn warm(args: &WarmArgs) -> Result<(), Failure> {
                     read(entry.path(), &mut buffer, &progress).doing(format!("read {}", entry.path().display()))
                 }
                 Ok(_) => Ok(()),
-                Err(error) => Err(Failure::new(error.to_string())),
+                Err(error) => {
+                    let what = format!("list {}", error.path().unwrap_or(Path::new("")).display());
+                    // Only a walk that follows symlinks has errors of another kind.
+                    Err(error.into_io_error().unwrap_or_else(|| io::ErrorKind::Other.into())).doing(what)
+                }
             };
             read.unwrap_or_else(|failure| progress.suspend(|| failures.report(&failure)));
         }
