@@ -4,6 +4,8 @@ use http::{HeaderMap, HeaderValue, Method, Uri, header};
 use s3s::dto::{Timestamp, TimestampFormat};
 use s3s::{S3Result, s3_error};
 
+use crate::metadata::is_stored;
+
 const MAX_PRESIGNED_S: u64 = 7 * 86_400;
 pub(crate) const MAX_KEY_BYTES: usize = 1024;
 /// Enough for 10,000 parts with their checksums.
@@ -23,6 +25,11 @@ const UNSUPPORTED: [&str; 7] = [
 /// The decoded parameters of a query.
 pub(crate) fn parameters(uri: &Uri) -> impl Iterator<Item = (String, String)> {
     form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).into_owned()
+}
+
+/// The value of a parameter that stands for a header. It may have any letters.
+pub(crate) fn header_value(name: &str, value: &str) -> S3Result<HeaderValue> {
+    HeaderValue::from_bytes(value.as_bytes()).map_err(|_| s3_error!(InvalidArgument, "{name} is not a header value"))
 }
 
 /// Before the signature is verified, and before any of the body is read.
@@ -46,6 +53,7 @@ pub(crate) fn before_signature(method: &Method, uri: &Uri, headers: &HeaderMap) 
             "X-Amz-Expires" if !value.parse().is_ok_and(|seconds: u64| seconds <= MAX_PRESIGNED_S) => {
                 return Err(s3_error!(AccessDenied, "a presigned URL is valid for at most 7 days"));
             }
+            _ if is_stored(&name.to_ascii_lowercase()) => drop(header_value(&name, &value)?),
             _ => {}
         }
     }
@@ -143,6 +151,13 @@ mod tests {
         assert!(check("X-Amz-SignedHeaders=host", &["host", "x-amz-copy-source"]).is_err());
         assert!(check("X-Amz-%53ignedHeaders=host", &["x-amz-copy-source"]).is_err());
         assert!(check("X-Amz-Expires=604801", &[]).is_err());
+    }
+
+    #[test]
+    fn metadata_in_a_query_must_fit_a_header() {
+        let check = |uri: &str| before_signature(&Method::PUT, &uri.parse().unwrap(), &HeaderMap::new());
+        assert!(check("/b/k?x-amz-meta-note=%C3%A9&prefix=a%0Ab").is_ok());
+        assert!(check("/b/k?x-amz-meta-note=a%0Ab").is_err());
     }
 
     #[test]

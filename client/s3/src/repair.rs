@@ -9,12 +9,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
 use parking_lot::Mutex;
-use s3s::dto::{GetObjectInput, Range, Timestamp, TimestampFormat};
+use s3s::dto::{Range, Timestamp, TimestampFormat};
 use s3s::route::S3Route;
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
 use time::format_description::well_known::Rfc2822;
 
-use crate::checks::{MAX_XML_BYTES, parameters};
+use crate::checks::{MAX_XML_BYTES, header_value, parameters};
 use crate::checksum::Algorithm;
 use crate::metadata::{HEADERS, RAW_PREFIX, YEAR_10000, is_stored};
 use crate::xml;
@@ -59,31 +59,6 @@ pub(crate) struct Again(Arc<Mutex<Option<Request<Body>>>>);
 impl Again {
     pub(crate) fn take(self) -> Option<Request<Body>> {
         self.0.lock().take()
-    }
-}
-
-/// The headers that the `response-*` parameters of a download ask for. `s3s` would refuse values that are not ASCII.
-#[derive(Clone, Default)]
-pub(crate) struct Overrides(pub(crate) HeaderMap);
-
-impl Overrides {
-    pub(crate) fn take(input: &mut GetObjectInput) -> S3Result<Overrides> {
-        let asked = [
-            ("cache-control", input.response_cache_control.take()),
-            ("content-disposition", input.response_content_disposition.take()),
-            ("content-encoding", input.response_content_encoding.take()),
-            ("content-language", input.response_content_language.take()),
-            ("content-type", input.response_content_type.take()),
-        ];
-
-        let mut headers = HeaderMap::new();
-        for (name, value) in asked {
-            let Some(value) = value else { continue };
-            let value = HeaderValue::from_bytes(value.as_bytes())
-                .map_err(|_| s3_error!(InvalidArgument, "response-{name} is not a header value"))?;
-            headers.insert(name, value);
-        }
-        Ok(Overrides(headers))
     }
 }
 
@@ -147,6 +122,17 @@ fn has_xml(method: &Method, uri: &Uri) -> bool {
 /// As `s3s` decides it.
 pub(crate) fn is_presigned_v2(uri: &Uri) -> bool {
     parameters(uri).any(|(name, _)| name == "Signature")
+}
+
+/// The headers that the `response-*` parameters of a download ask for.
+pub(crate) fn overrides(uri: &Uri) -> S3Result<HeaderMap> {
+    let mut headers = HeaderMap::new();
+    for (name, value) in parameters(uri) {
+        if let Some(header) = HEADERS.into_iter().find(|header| name.strip_prefix("response-") == Some(header)) {
+            headers.insert(header, header_value(&name, &value)?);
+        }
+    }
+    Ok(headers)
 }
 
 /// The headers that a presigned URL has in its query.

@@ -30,7 +30,7 @@ use weft_oidc::jobs::JobVerifier;
 use crate::api::Api;
 use crate::body::Progress;
 use crate::error::{custom, of_valid_key};
-use crate::repair::{self, Again, Overrides, Repair, Verified};
+use crate::repair::{self, Again, Repair, Verified};
 use crate::{Options, body, bucket, checks, cors, form, patience, sts};
 
 /// For each piece of a request's body.
@@ -237,9 +237,13 @@ fn amend(response: &mut HttpResponse, operation: &str) {
     } else if let Some(xml) = response.body().bytes().filter(|_| response.status().as_u16() >= 400) {
         let xml = String::from_utf8_lossy(&xml).replace("</Error>", &format!("<RequestId>{id}</RequestId></Error>"));
         *response.body_mut() = xml.into();
-    } else if let Some(xml) = response.body().bytes().filter(|_| operation == "GetObjectAttributes") {
-        let xml = String::from_utf8_lossy(&xml).replace("<ETag>\"", "<ETag>").replace("\"</ETag>", "</ETag>");
-        *response.body_mut() = xml.into();
+    }
+
+    // A parser of XML would read a carriage return in a key as a line feed.
+    if operation != "GetObject"
+        && let Some(xml) = response.body().bytes().filter(|xml| xml.contains(&b'\r'))
+    {
+        *response.body_mut() = String::from_utf8_lossy(&xml).replace('\r', "&#13;").into();
     }
 
     // Whether a response has the headers of CORS depends on it, which a browser's cache must know.
@@ -276,8 +280,14 @@ impl S3Access for Gate {
         Ok(())
     }
 
+    /// `s3s` would refuse values that are not ASCII, so [`repair::overrides`] applies them.
     async fn get_object(&self, request: &mut S3Request<GetObjectInput>) -> S3Result<()> {
-        request.extensions.insert(Overrides::take(&mut request.input)?);
+        let input = &mut request.input;
+        input.response_cache_control = None;
+        input.response_content_disposition = None;
+        input.response_content_encoding = None;
+        input.response_content_language = None;
+        input.response_content_type = None;
         Ok(())
     }
 }

@@ -5,6 +5,7 @@ import hashlib
 import os
 import zlib
 from urllib.parse import quote
+from xml.etree import ElementTree
 
 import pytest
 import urllib3
@@ -225,17 +226,24 @@ def test_a_control_character_in_a_name_does_not_fail_a_plain_listing(call):
     assert (listing.status, b"<Key>a\x01b</Key>" in listing.data) == (200, True)
 
 
+def test_a_carriage_return_in_a_name_survives_xml(call):
+    assert call("PUT", "/Icon%0D", b"a\rb").status == 200
+    assert ElementTree.fromstring(call("GET", "?list-type=2").data).findtext(".//{*}Key") == "Icon\r"
+    assert call("GET", "/Icon%0D").data == b"a\rb"
+
+
 def test_headers_from_a_query_or_a_form_may_have_any_letters(s3, call, bucket):
     value = 'attachment; filename="é.txt"'
 
-    def disposition(target):
-        return call("GET", target).headers.get("Content-Disposition", "").encode("latin-1").decode()
+    def disposition(target, method="GET"):
+        return call(method, target).headers.get("Content-Disposition", "").encode("latin-1").decode()
 
     assert call("PUT", f"/query?content-disposition={quote(value)}", b"data", presigned=True).status == 200
     assert disposition("/query") == value
 
     assert call("PUT", "/plain", b"data").status == 200
-    assert disposition(f"/plain?response-content-disposition={quote(value)}") == value
+    for method in ("GET", "HEAD"):
+        assert disposition(f"/plain?response-content-disposition={quote(value)}", method) == value
 
     fields = {"Content-Disposition": value, "success_action_redirect": "http://localhost/é"}
     form = s3.generate_presigned_post(bucket, "form", fields, [{name: text} for name, text in fields.items()])

@@ -24,7 +24,7 @@ use crate::list::{MAX_KEYS, Query};
 use crate::metadata::{self, Metadata, digest, etag, etag_of, header_map};
 use crate::multipart::check_part_number;
 use crate::read::{Conditions, Object, check_version};
-use crate::repair::Overrides;
+use crate::repair::overrides;
 use crate::write::Precondition;
 use crate::{cors, tags};
 
@@ -269,9 +269,8 @@ impl S3 for Api {
         ))
     }
 
-    async fn get_object(&self, mut request: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {
+    async fn get_object(&self, request: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {
         let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
-        let overrides: Overrides = request.extensions.remove().unwrap_or_default();
         let input = request.input;
         check_version(input.version_id.as_deref())?;
 
@@ -279,7 +278,7 @@ impl S3 for Api {
         object.check(conditions!(input), false)?;
         let Selection { bytes, content_range, parts_count, mut headers } =
             select(&object, input.range, input.part_number, input.checksum_mode.is_some())?;
-        headers.extend(overrides.0);
+        headers.extend(overrides(&request.uri)?);
 
         let output = GetObjectOutput {
             accept_ranges: Some("bytes".into()),
@@ -301,8 +300,9 @@ impl S3 for Api {
 
         let object = bucket.open_for_reading(&input.key, &self.views).await?;
         object.check(conditions!(input), false)?;
-        let Selection { bytes, content_range, parts_count, headers } =
+        let Selection { bytes, content_range, parts_count, mut headers } =
             select(&object, input.range, input.part_number, input.checksum_mode.is_some())?;
+        headers.extend(overrides(&request.uri)?);
 
         let output = HeadObjectOutput {
             accept_ranges: Some("bytes".into()),
