@@ -1,7 +1,8 @@
 """Iceberg on Weft: `commits` and `tpch` beside MinIO, and the first load of a `clone` as its table grows.
 
-Needs `weft` and `minio` on the path, and the packages of client/api/tests/requirements-iceberg.txt. `tpch` also needs
-duckdb, and duckdb-extension-httpfs, -avro, -iceberg and -tpch. All servers run on loopback, in a temporary directory.
+Needs `weft` and `minio` on the path, and the packages of client/gateway/api/tests/requirements-iceberg.txt.
+`tpch` also needs duckdb, and duckdb-extension-httpfs, -avro, -iceberg and -tpch. All servers run on loopback, in a
+temporary directory.
 """
 
 import contextlib

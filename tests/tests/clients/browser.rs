@@ -5,7 +5,7 @@ use std::path::Path;
 use weft_tests::tools::{node_packages, python_requirements};
 use weft_tests::{Cluster, Shell};
 
-const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/console/tests");
+const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/gateway/console/tests");
 
 fn pytest(nodes: usize, files: &str) {
     let cluster = Cluster::start_secure(nodes);

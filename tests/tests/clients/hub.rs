@@ -5,7 +5,7 @@ use std::path::Path;
 use weft_tests::tools::python_requirements;
 use weft_tests::{Cluster, Shell};
 
-const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/api/tests");
+const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/gateway/api/tests");
 const QUICK: &[&str] = &["requirements-hub.txt"];
 const LONG: &[&str] = &["requirements-hub.txt", "requirements-hub-long.txt"];
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use weft_tests::tools::{conda_package_alone, python_requirements};
 use weft_tests::{Cluster, Shell};
 
-const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/api/tests");
+const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/gateway/api/tests");
 const QUICK: &[&str] = &["requirements-iceberg.txt"];
 const LONG: &[&str] = &["requirements-iceberg.txt", "requirements-engines.txt"];
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use weft_tests::tools::{conda_package, python_requirements};
 use weft_tests::{Cluster, LinkProfile, Relay, Shell, guide_code, number};
 
-const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/kafka/tests");
+const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/gateway/kafka/tests");
 const GUIDE: &str = include_str!("../../../docs/guide/streams.md");
 
 fn python(cluster: &Cluster, requirements: &[&str]) -> Shell {

@@ -6,7 +6,7 @@ use std::path::Path;
 use weft_tests::tools::{conda_package, python_requirements};
 use weft_tests::{Cluster, Shell, guide_code};
 
-const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/s3/tests");
+const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/gateway/s3/tests");
 const QUICK: &[&str] = &["requirements.txt"];
 const LONG: &[&str] = &["requirements.txt", "requirements-long.txt"];
 

@@ -8,7 +8,7 @@ use weft_tests::{Cluster, Shell};
 const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/cli/tests");
 
 fn shell(cluster: &Cluster) -> Shell {
-    let lists = ["requirements.txt", "../../s3/tests/requirements.txt"];
+    let lists = ["requirements.txt", "../../gateway/s3/tests/requirements.txt"];
     let installed = lists.map(|list| python_requirements(&Path::new(TESTS).join(list)));
     cluster.shell().with("PYTHONPATH", std::env::join_paths(installed).unwrap())
 }

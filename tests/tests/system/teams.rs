@@ -11,7 +11,7 @@ use crate::compat::interface::provider::Provider;
 #[ignore = "system tier: needs nginx and Python"]
 fn the_guide_leads_from_an_empty_cluster_to_a_served_model() {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let packages = python_requirements(&tests.join("../client/api/tests/requirements.txt"));
+    let packages = python_requirements(&tests.join("../client/gateway/api/tests/requirements.txt"));
     let cluster = Cluster::start_secure(1);
     let shell = cluster.shell().with("PYTHONPATH", packages).with("PYTHONDONTWRITEBYTECODE", "").with("TESTS", tests);
 

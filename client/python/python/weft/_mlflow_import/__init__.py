@@ -6,7 +6,7 @@ or into the same variables with the prefix OLD_, such as OLD_MLFLOW_TRACKING_TOK
 Run it again to resume, or to pick up later changes. It exits with 1 if anything failed or differs.
 """
 
-# Imports are relative, because `client/api/examples/import_mlflow.py` loads this package without `weft`.
+# Imports are relative, because `client/gateway/api/examples/import_mlflow.py` loads this package without `weft`.
 
 import argparse
 import importlib.util

@@ -9,7 +9,7 @@ import importlib.util
 import sys
 from pathlib import Path
 
-PACKAGE = Path(__file__).resolve().parents[2] / "python/python/weft/_mlflow_import/__init__.py"
+PACKAGE = Path(__file__).resolve().parents[3] / "python/python/weft/_mlflow_import/__init__.py"
 
 if __name__ == "__main__":
     spec = importlib.util.spec_from_file_location("_mlflow_import", PACKAGE)
