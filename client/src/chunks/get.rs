@@ -89,8 +89,7 @@ impl Shared {
                 match &refusal {
                     Refusal::NoChunk if !must_exist => return Err(Error::Refused(refusal)),
                     Refusal::NoChunk if all_lack_it && began.elapsed() > LOST_AFTER => {
-                        let why = format!("chunk {} is lost: `weft backup heal` can put it back", place.chunk);
-                        return Err(Error::Refused(Refusal::DiskFailed { why }));
+                        return Err(loss(&self.topology.map(), get));
                     }
                     _ if refusal.is_offline() || matches!(refusal, Refusal::BadSum { .. }) => {
                         bad_rounds += 1;
@@ -128,8 +127,7 @@ impl Shared {
 
                 match self.refresh().await {
                     Ok(()) if began.elapsed() > LOST_AFTER && is_lost(&self.topology.map(), get.pg) => {
-                        let why = format!("every complete replica of placement group {} is lost", get.pg);
-                        return Err(Error::Refused(Refusal::DiskFailed { why }));
+                        return Err(loss(&self.topology.map(), get));
                     }
                     Ok(()) => {}
                     Err(refusal) => tracing::debug!(%refusal, "failed to refresh the cluster map"),
@@ -253,6 +251,15 @@ impl Shared {
 fn is_lost(map: &ClusterMap, pg: PgId) -> bool {
     let is_there = |member: &PgMember| member.state == MemberState::Serving && map.node_of(member.replica).is_some();
     map.pg(pg).is_some_and(|pg| !pg.members.iter().any(is_there))
+}
+
+/// The error for a chunk that no replica has. The loss of its whole group comes first: the old disk may still bring that back.
+fn loss(map: &ClusterMap, get: GetChunk) -> Error {
+    let why = match is_lost(map, get.pg) {
+        true => format!("every complete replica of placement group {} is lost", get.pg),
+        false => format!("chunk {} is lost: `weft backup heal` can put it back", get.chunk),
+    };
+    Error::Refused(Refusal::DiskFailed { why })
 }
 
 /// The more informative of two replica errors. From most to least: checksum mismatch, rejected capability, busy (the

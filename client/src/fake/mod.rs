@@ -286,6 +286,16 @@ impl Fake {
         state.map.version += 1;
     }
 
+    /// Replaces the disks of all chunk servers with empty ones.
+    pub(crate) fn replace_disks(&self) {
+        let state = &mut *self.state.lock();
+        state.chunks.clear();
+        for member in state.map.pgs.iter_mut().flat_map(|pg| &mut pg.members) {
+            member.state = MemberState::Behind;
+        }
+        state.map.version += 1;
+    }
+
     /// Rotates the capability key, which invalidates all existing capabilities.
     pub(crate) fn rotate(&self) {
         self.state.lock().key += 1;

@@ -284,6 +284,24 @@ fn corrupt_data_is_reported_to_its_server() {
 }
 
 #[test]
+fn a_read_names_the_lost_placement_group_however_slowly_its_members_answer() {
+    for slow_gets in [0, 1000] {
+        run(async {
+            let fake = Fake::new(42);
+            let client = fake.client_with(|options| options.read_cache_bytes = 0).await;
+            let file = new_file(&client.volume("root").await.expect("exists"), "file").await;
+            file.write_at(0, Bytes::from(vec![9; 100_000])).await.expect("written");
+            file.flush().await.expect("stored");
+
+            fake.replace_disks();
+            fake.faults(Faults { slow_gets, ..Faults::default() });
+            let error = file.read_at(0, 100_000).await.expect_err("lost").to_string();
+            assert!(error.contains("every complete replica of placement group"), "{error}");
+        });
+    }
+}
+
+#[test]
 fn rejected_capability_is_renewed_transparently() {
     run(async {
         let fake = Fake::new(41);
