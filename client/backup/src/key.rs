@@ -6,7 +6,7 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 use crate::error::{Error, Result};
-use crate::seal::{hex, random};
+use crate::seal::random;
 
 const MIN_BYTES: usize = 12;
 const MAX_BYTES: u64 = 64 << 10;
@@ -39,7 +39,7 @@ impl Key {
     /// # Errors
     /// The file exists, or cannot be written.
     pub fn generate(path: &Path) -> Result<Key> {
-        let text = Zeroizing::new(hex(&random::<32>()));
+        let text = Zeroizing::new(hex::encode(random::<32>()));
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let write = || {
             let mut file = tempfile::NamedTempFile::new_in(dir)?;

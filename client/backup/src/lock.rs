@@ -14,7 +14,7 @@ use rustix::process::{Pid, test_kill_process};
 
 use crate::error::{Error, Result};
 use crate::format::LOCKS;
-use crate::seal::{hex, random};
+use crate::seal::random;
 use crate::store::{Listed, Store};
 use crate::transfer::Transfer;
 
@@ -189,7 +189,7 @@ impl Lock {
 
 fn new_name(sharing: Sharing) -> String {
     let kind = u8::from(sharing == Sharing::Exclusive);
-    format!("{kind}-{}-{}-{}", machine(), std::process::id(), hex(&random::<8>()))
+    format!("{kind}-{}-{}-{}", machine(), std::process::id(), hex::encode(random::<8>()))
 }
 
 fn object(name: &str) -> String {
@@ -262,7 +262,7 @@ fn machine() -> String {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
     match boot.and_then(|boot| Ok(format!("{boot}{}", std::fs::read_link("/proc/self/ns/pid")?.display()))) {
         Ok(identity) => format!("{:016x}", xxhash_rust::xxh3::xxh3_64(identity.as_bytes())),
-        Err(_) => hex(&random::<8>()),
+        Err(_) => hex::encode(random::<8>()),
     }
 }
 
@@ -273,7 +273,7 @@ mod tests {
     #[tokio::test]
     async fn only_a_prune_excludes_others_and_a_dead_process_holds_nothing() {
         let store = Store::in_memory();
-        let lock = |kind: u8, pid: u32| format!("{kind}-{}-{pid}-{}", machine(), hex(&random::<8>()));
+        let lock = |kind: u8, pid: u32| format!("{kind}-{}-{pid}-{}", machine(), hex::encode(random::<8>()));
         let live = std::process::id();
         let dead = i32::MAX as u32;
         for (own, other, expected) in [

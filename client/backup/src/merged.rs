@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::error::{Error, Result, damage};
 use crate::format::{Inventory, MERGED, MergedIndex, PackIndex};
 use crate::repository::{Repository, new_name};
-use crate::seal::{hex, random};
+use crate::seal::random;
 use crate::transfer::Transfer;
 
 /// 12 MiB in memory.
@@ -48,7 +48,14 @@ pub(crate) struct Merger<'a> {
 
 impl<'a> Merger<'a> {
     pub(crate) fn new(repository: &'a Repository, inventory: &'a mut Inventory) -> Merger<'a> {
-        Merger { repository, inventory, batch: hex(&random::<8>()), next: MergedIndex::default(), chunks: 0, bytes: 0 }
+        Merger {
+            repository,
+            inventory,
+            batch: hex::encode(random::<8>()),
+            next: MergedIndex::default(),
+            chunks: 0,
+            bytes: 0,
+        }
     }
 
     pub(crate) async fn add(&mut self, pack: String, index: PackIndex) -> Result<()> {

@@ -8,7 +8,7 @@ use crate::error::Result;
 use crate::format::{INDEX, PACKS, PackIndex, PackedChunk};
 use crate::merged::IndexedPack;
 use crate::repository::{Repository, new_name};
-use crate::seal::{hex, random};
+use crate::seal::random;
 use crate::transfer::Transfer;
 
 const PACK_BYTES: u64 = 16 << 20;
@@ -52,7 +52,7 @@ impl Repository {
             Ok((!pack.is_empty()).then_some((pack, chunks)))
         });
 
-        let batch = hex(&random::<8>());
+        let batch = hex::encode(random::<8>());
         let write = |pack| self.write_pack(format!("{}-{batch}", new_name()), pack);
         packs.map_ok(write).try_buffer_unordered(UPLOADS).try_collect().await
     }

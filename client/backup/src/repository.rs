@@ -14,7 +14,7 @@ use crate::error::{Error, Result, damage};
 use crate::format::{BACKUPS, CONFIG, Config, FORMAT, Manifest, PACKS, PackedChunk, Page};
 use crate::history::History;
 use crate::key::Key;
-use crate::seal::{Sealer, hex, random, unhex};
+use crate::seal::{Sealer, random};
 use crate::spare::spare_of;
 use crate::store::Store;
 use crate::transfer::{Transfer, compute};
@@ -114,9 +114,9 @@ impl Repository {
 
         let mut config = Config {
             format: FORMAT,
-            salt: hex(&salt),
+            salt: hex::encode(salt),
             rounds: KEY_ROUNDS.get(),
-            key: hex(&sealed),
+            key: hex::encode(sealed),
             checksum: String::new(),
         };
         config.checksum = config.sum();
@@ -224,7 +224,7 @@ impl Repository {
 
 /// A name for a new object.
 pub(crate) fn new_name() -> String {
-    hex(&random::<16>())
+    hex::encode(random::<16>())
 }
 
 /// Such as `20261230-021500-1f3a09c2`. The last part starts with the milliseconds.
@@ -232,13 +232,14 @@ pub(crate) fn new_id(time: Timestamp) -> String {
     let (year, month, day) = time.date();
     let of_day = time.secs.rem_euclid(86_400);
     let clock = format!("{:02}{:02}{:02}", of_day / 3600, of_day / 60 % 60, of_day % 60);
-    format!("{year:04}{month:02}{day:02}-{clock}-{:03x}{}", time.nanos / 1_000_000, &hex(&random::<3>())[1..])
+    format!("{year:04}{month:02}{day:02}-{clock}-{:03x}{}", time.nanos / 1_000_000, &hex::encode(random::<3>())[1..])
 }
 
 fn unlock(config: &Config, key: &Key) -> Result<Sealer> {
     let damaged = || Error::Damaged(CONFIG.into());
     let rounds = NonZeroU32::new(config.rounds).filter(|rounds| rounds.get() <= MAX_KEY_ROUNDS).ok_or_else(damaged)?;
-    let (salt, sealed) = unhex(&config.salt).zip(unhex(&config.key)).ok_or_else(damaged)?;
+    let salt = hex::decode(&config.salt).map_err(|_| damaged())?;
+    let sealed = hex::decode(&config.key).map_err(|_| damaged())?;
 
     let own_key = Sealer::from_key(key, &salt, rounds).open(CONFIG, sealed.into()).ok_or(Error::WrongKey)?;
     Ok(Sealer::new(own_key[..].try_into().map_err(|_| damaged())?))
@@ -259,7 +260,7 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn config() -> Vec<u8> {
-        let key = hex(&Sealer::from_key(&Key::parse(b"right"), &[1], NonZeroU32::MIN).seal(CONFIG, &[7; 32]));
+        let key = hex::encode(Sealer::from_key(&Key::parse(b"right"), &[1], NonZeroU32::MIN).seal(CONFIG, &[7; 32]));
         let mut config = Config { format: FORMAT, salt: "01".into(), rounds: 1, key, checksum: String::new() };
         config.checksum = config.sum();
         serde_json::to_vec(&config).unwrap()

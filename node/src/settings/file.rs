@@ -4,6 +4,7 @@
 use std::fmt::Write;
 use std::ops::Range;
 
+use strsim::levenshtein;
 use toml::de::{DeTable, DeValue};
 
 use super::values::{self, DEFAULT_PORT};
@@ -161,23 +162,9 @@ pub(super) fn nearest(key: &str) -> Option<String> {
     if let Some(moved) = all.iter().find(|known| last(known) == last(key)) {
         return Some(moved.clone());
     }
-    let (distance, known) =
-        all.into_iter().map(|known| (distance(key, &known).min(distance(key, &last(&known)) + 1), known)).min()?;
+    let (distance, known) = all
+        .into_iter()
+        .map(|known| (levenshtein(key, &known).min(levenshtein(key, &last(&known)) + 1), known))
+        .min()?;
     (distance * 3 <= key.len().max(3)).then_some(known)
-}
-
-/// The Levenshtein distance.
-fn distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, y) in b.iter().enumerate() {
-            let replaced = diagonal + usize::from(x != *y);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[b.len()]
 }

@@ -343,7 +343,7 @@ impl Keys<'_> {
 
     /// The secret is in hexadecimal, which needs no quoting in a shell, a URL or a configuration file.
     fn with_secret(&self, entry: &Entry) -> Result<pb::AccessKey, Refusal> {
-        let secret = entry.key.secret.bytes().iter().take(20).map(|byte| format!("{byte:02x}")).collect();
+        let secret = hex::encode(entry.key.secret.bytes().chunks(20).next().unwrap_or_default());
         Ok(pb::AccessKey { secret, ..self.describe(entry)? })
     }
 }

@@ -38,18 +38,13 @@ impl JoinToken {
         // Allocate the full length up front, so that no reallocation leaves a copy behind.
         let mut text = Zeroizing::new(String::with_capacity(PREFIX.len() + 2 * (8 + 16 + 32) + 2));
         text.push_str(PREFIX);
-        hex(&mut text, &self.id.to_be_bytes());
+        text.push_str(&hex::encode(self.id.to_be_bytes()));
         text.push('-');
-        hex(&mut text, &self.secret[..]);
+        text.push_str(&Zeroizing::new(hex::encode(&self.secret[..])));
         text.push('-');
-        hex(&mut text, &self.authority.0);
+        text.push_str(&hex::encode(self.authority.0));
         text
     }
-}
-
-fn hex(out: &mut String, bytes: &[u8]) {
-    let digit = |half: u8| char::from_digit(u32::from(half), 16).expect("half a byte is a hex digit");
-    bytes.iter().for_each(|byte| out.extend([digit(byte >> 4), digit(byte & 15)]));
 }
 
 /// The hash of a secret that the cluster stores.
@@ -87,13 +82,7 @@ impl FromStr for JoinToken {
 
 fn unhex<const N: usize>(text: &str) -> Result<[u8; N], NoToken> {
     let mut bytes = [0; N];
-    if text.len() != 2 * N || !text.is_ascii() {
-        return Err(NoToken);
-    }
-    for (byte, pair) in bytes.iter_mut().zip(text.as_bytes().chunks(2)) {
-        let pair = std::str::from_utf8(pair).map_err(|_| NoToken)?;
-        *byte = u8::from_str_radix(pair, 16).map_err(|_| NoToken)?;
-    }
+    hex::decode_to_slice(text, &mut bytes).map_err(|_| NoToken)?;
     Ok(bytes)
 }
 

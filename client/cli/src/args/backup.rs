@@ -40,7 +40,7 @@ or with 4 if a node or a tier is only out of reach.")]
     },
     /// List the backups, in the order in which they were made
     List(RepositoryArgs),
-    /// Check that every backup can be restored. Exits with 3 if there is damage
+    /// Check that the objects of all backups exist, or with --deep that they are intact. Exits with 3 if there is damage
     #[command(after_help = "\
 Examples:
   weft backup verify /mnt/nas/weft --key-file backup.key           all objects exist, and have their sizes

@@ -27,7 +27,7 @@ impl Hasher {
 
     /// In hexadecimal.
     pub(crate) fn finish(self) -> String {
-        self.0.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(self.0.finish())
     }
 }
 

@@ -104,7 +104,7 @@ impl Sessions {
 /// Every gateway derives the same token, and a page that shows it does not reveal the cookie.
 fn csrf_token(id: &str) -> String {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, id.as_bytes()), b"csrf");
-    tag.as_ref().iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&tag.as_ref()[..16])
 }
 
 /// A network, and the id of the key that it tries, if any.

@@ -86,7 +86,7 @@ pub(super) async fn receive(server: &Server, call: &mut Call, route: &Route<'_>)
     let mut hasher = digest::Context::new(&digest::SHA256);
     let size = transfer::receive(call, &repo.caller, &handle, &mut |piece| hasher.update(piece)).await?;
 
-    let hash: String = hasher.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash = hex::encode(hasher.finish());
     if size != object.size || hash != object.oid {
         return Err(
             Cause::Invalid.with("the upload does not have its size and SHA-256: did the file change meanwhile?")

@@ -44,7 +44,7 @@ pub(super) fn verify_signature(fields: &Fields, secret: &str) -> S3Result<()> {
             }
 
             let key = scope.into_iter().fold(format!("AWS4{secret}").into_bytes(), sign);
-            (hmac::Key::new(hmac::HMAC_SHA256, &key), from_hex(required(fields, "x-amz-signature")?))
+            (hmac::Key::new(hmac::HMAC_SHA256, &key), hex::decode(required(fields, "x-amz-signature")?).ok())
         }
         None => {
             let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes());
@@ -53,10 +53,6 @@ pub(super) fn verify_signature(fields: &Fields, secret: &str) -> S3Result<()> {
     };
 
     hmac::verify(&key, policy.as_bytes(), &signature.unwrap_or_default()).map_err(|_| s3_error!(SignatureDoesNotMatch))
-}
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
 }
 
 /// Checks the fields, which include `bucket`, against the policy. Returns the sizes that it allows.
