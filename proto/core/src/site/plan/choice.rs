@@ -62,6 +62,8 @@ pub(super) fn candidate<'a>(round: &'a Round<'_>, loads: &Loads<'_>, pg: &Pg, ke
 pub(super) fn stay(round: &Round<'_>, pg: &Pg) -> Vec<NodeId> {
     let staying = pg.members.iter().filter(|member| match member.state {
         MemberState::Leaving => round.is_briefly_closed(member.replica),
+        // A move of an only copy ends with its target's data directory, which may yet return in place of the new one.
+        _ if round.is_lost(member.replica) && pg.factor == 1 && round.is_served(pg) => false,
         // The node's new incarnation takes over its membership.
         _ if round.is_lost(member.replica) => round.node(member.replica.node).is_some_and(|node| !node.draining),
         MemberState::Away if round.is_silent(member.replica) => {

@@ -208,6 +208,19 @@ fn no_only_copy_moves_to_a_replacement_while_its_former_directory_is_needed() {
 }
 
 #[test]
+fn a_move_of_an_only_copy_does_not_go_on_to_a_replacement() {
+    let mut map = site(3);
+    let member = |id, state| PgMember { replica: node(id).replica(), state };
+    let mut add = |id, members| set_pg(&mut map, Pg { id: PgId(id), factor: 1, epoch: PgEpoch(1), members });
+    add(1, vec![member(3, MemberState::Serving)]);
+    add(2, vec![member(3, MemberState::Behind), member(1, MemberState::Serving)]);
+
+    map.nodes[2].incarnation = Incarnation(99);
+    converge(&mut map, &all_alive(3));
+    assert!(map.pgs[1].members.iter().all(|member| member.replica.node != NodeId(3)), "{:?}", map.pgs[1]);
+}
+
+#[test]
 fn the_last_serving_members_are_never_marked_down() {
     let mut map = site(3);
     settle(&mut map, &all_alive(3));
