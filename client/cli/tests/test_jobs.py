@@ -197,3 +197,39 @@ def test_many_pods_share_keys_that_end_with_the_binding(issuer, gateway, binding
     s3 = client("s3", gateway, aws_access_key_id=key["AccessKeyId"], aws_secret_access_key=key["SecretAccessKey"])
     with pytest.raises(botocore.exceptions.ClientError, match="InvalidAccessKeyId"):
         s3.get_object(Bucket="data", Key="file")
+
+
+def wait_for(condition):
+    deadline = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.3)
+
+
+def succeeds(*args, **options):
+    return subprocess.run(["weft", *map(str, args)], capture_output=True, **options).returncode == 0
+
+
+def test_a_gateway_and_a_login_follow_a_new_ca(issuer, binding, tmp_path):
+    """The last test: it shuts out the credentials of the others."""
+    credential = tmp_path / "gateway"
+    weft("user", "add", "second", "--role", "gateway", "--out", credential)
+    weft("user", "add", "old", "--out", tmp_path / "old")
+    (tmp_path / "token").write_text(issuer.token())
+    job = {"PATH": os.environ["PATH"], "HOME": str(tmp_path)}
+
+    command = ["weft", "gateway", "--credential", credential, "--ui", ":0"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            weft("login", process.stdout.readline().split()[-1], "--token-file", tmp_path / "token", env=job)
+            first = credential.read_bytes()
+            weft("cluster", "rotate", "--ca")
+            weft("user", "renew", "admin", "--out", os.environ["WEFT_CREDENTIAL"], "--replace")
+            wait_for(lambda: credential.read_bytes() != first)
+
+            wait_for(lambda: succeeds("cluster", "rotate", "--drop"))
+            wait_for(lambda: not succeeds("ls", "/", "--credential", tmp_path / "old"))
+            wait_for(lambda: succeeds("cat", "/data/file", env=job))
+        finally:
+            succeeds("logout", env=job)
+            process.terminate()

@@ -304,6 +304,7 @@ async fn ca_rotation_causes_no_interruption() {
             || ClientEnv::with_credential(&credential).is_err()
     })
     .await;
+    until("the open connection to end", async || anna.whoami().await.is_err()).await;
     connect(&nodes[1], &renewed).await.expect("the new CA's certificates are valid").whoami().await.unwrap();
 }
 

@@ -140,7 +140,7 @@ async fn rotate(to: &ConnectArgs, ca: bool, drop: bool, now: bool, json: bool) -
     let said = match (ca, drop) {
         (true, _) => {
             client.rotate_ca().await.doing("rotate the CA")?;
-            "created a new CA; nodes renew their certificates automatically. Once users have new \
+            "created a new CA; nodes and gateways renew their certificates automatically, within 10 s. Once users have new \
              credentials, run: weft cluster rotate --drop"
         }
         (_, true) => {

@@ -11,7 +11,7 @@ use crate::failure::{Doing, Failure};
 use crate::output;
 
 /// The cluster decides whether a renewal is due. After a rotation of the CA, the old one must stay for this long.
-const INTERVAL: Duration = Duration::from_secs(60);
+const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Those of the process or, if the credential does not list them, root's: a container's uid is arbitrary.
 pub(super) fn own_cred(client: &Client) -> Cred {

@@ -9,9 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use weft_client::sign_in::CredentialRequest;
-use weft_client::{Contexts, Credential, KeyType};
+use weft_client::{
+    Client, ConnectError, ConnectOptions, Connector, Contexts, Credential, CredentialFile, KeyType, Reason,
+};
 use weft_oidc::jobs::MAX_TOKEN_BYTES;
 use weft_oidc::login::{Admission, Gateway};
 
@@ -21,6 +23,8 @@ use crate::{output, system};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// After failing for this long, a renewer takes its job for finished.
 const MAX_OUTAGE: Duration = Duration::from_secs(86_400);
 
@@ -87,10 +91,11 @@ pub(super) fn renew_in_background(context: &str, credential: &Path) -> Result<()
     renewer.process_group(0).spawn().map(drop).doing(doing)
 }
 
-/// Renews a context's credential at half of its life, until the logout or until its token's file is gone. If another
+/// Renews a context's credential at half of its life or when it is rejected, until the logout or until its token's file is gone. If another
 /// process does so already, a sidecar takes over when that ends.
 pub(super) async fn renew(context: &str, is_sidecar: bool) -> Result<(), Failure> {
-    let path = Contexts::load()?.get(context)?.credential.clone().unwrap_or_default();
+    let saved = Contexts::load()?.get(context)?.clone();
+    let path = saved.credential.unwrap_or_default();
     let doing = format!("lock {}", path.display());
     let lock = File::create(path.with_extension("lock")).doing(&doing)?;
     loop {
@@ -102,15 +107,56 @@ pub(super) async fn renew(context: &str, is_sidecar: bool) -> Result<(), Failure
         }
     }
 
-    let mut renewer = Renewer { path, until: 0, due: Instant::now(), renewed: Instant::now() };
+    let probe = Probe { addrs: saved.connect, client: None, due: Instant::now() + PROBE_INTERVAL };
+    let mut renewer = Renewer { path, probe, until: 0, due: Instant::now(), renewed: Instant::now() };
     while renewer.step().await? {
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
+/// Notices that the cluster has dropped the credential's CA, or was restored from a copy that does not know it.
+struct Probe {
+    addrs: Vec<String>,
+    client: Option<Client>,
+    due: Instant,
+}
+
+impl Probe {
+    /// An outage is no rejection: a new credential would not end it.
+    async fn is_rejected(&mut self, credential: &Path) -> bool {
+        if Instant::now() < self.due {
+            return false;
+        }
+        let reason = timeout(PROBE_TIMEOUT, self.refusal(credential)).await;
+        self.due = Instant::now() + PROBE_INTERVAL;
+        reason == Ok(Some(Reason::CredentialUnknown))
+    }
+
+    /// The client is kept only while it is served, so the next one has the present credential.
+    async fn refusal(&mut self, credential: &Path) -> Option<Reason> {
+        let client = match self.client.take() {
+            Some(client) => client,
+            None => {
+                let options = ConnectOptions::new(self.addrs.iter().cloned());
+                match Connector::new(options, Some(CredentialFile::load(credential).ok()?.reloading())).connect().await
+                {
+                    Ok(client) => client,
+                    Err(ConnectError::Rejected { source, .. }) => return Some(source.reason()),
+                    Err(_) => return None,
+                }
+            }
+        };
+
+        let reason = client.whoami().await.err().map(|error| error.reason());
+        self.client = reason.is_none().then_some(client);
+        reason
+    }
+}
+
 struct Renewer {
     path: PathBuf,
+    probe: Probe,
     /// The expiry of the credential that was last seen. A further login changes it.
     until: i64,
     due: Instant,
@@ -131,7 +177,7 @@ impl Renewer {
         }
         // The timer stands still while the machine is suspended.
         let is_overdue = left.is_zero() && self.due > Instant::now() + RETRY_DELAY;
-        if Instant::now() < self.due && !is_overdue {
+        if Instant::now() < self.due && !is_overdue && !self.probe.is_rejected(&self.path).await {
             return Ok(true);
         }
 

@@ -194,6 +194,10 @@ impl Trust {
         self.state().own.clone()
     }
 
+    pub(super) fn is_current(&self, state: &Arc<State>) -> bool {
+        Arc::ptr_eq(&self.state.read(), state)
+    }
+
     pub(super) fn state(&self) -> Arc<State> {
         self.state.read().clone()
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::Stream;
 use parking_lot::Mutex;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -20,7 +20,7 @@ use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 use weft_core::ids::{NodeId, PrincipalId};
 
 use super::handshakes::{PendingHandshake, PendingHandshakes};
-use super::keys::Trust;
+use super::keys::{State, Trust};
 use super::names::Name;
 use super::permits::{Permit, Permits};
 use super::stock::is_stock_client;
@@ -304,9 +304,11 @@ impl Listener {
         };
         let Some(place) = place else { return self.observer.crowded(from) };
         let linger = if who.user().is_some() { LINGER } else { Duration::ZERO };
-        let after = |time| Box::pin(tokio::time::sleep(time));
-        let end = end.map(|end| End { of_requests: after(end), of_replies: after(end.saturating_add(linger)) });
-        let guarded = Guarded { stream, _permit: place, end };
+        let certified = matches!(who, Who::Known(_)).then(|| {
+            let chain = chain.iter().map(|certificate| certificate.clone().into_owned()).collect();
+            Certified { trust: self.trust.clone(), state, chain, linger }
+        });
+        let guarded = Guarded { stream, _permit: place, end: end.map(|end| End::after(end, linger)), certified };
         // The receiver is dropped only when the node is stopping.
         let _ = self.ready.send(Link::new(guarded).with_peer(Peer { who, from })).await;
     }
@@ -323,17 +325,46 @@ fn describe_server_error(error: &io::Error) -> String {
     }
 }
 
-/// A stream that holds a connection permit, and optionally fails after a deadline.
+/// A stream that holds a connection permit, and fails after a deadline, or once its peer's CA is dropped.
 struct Guarded<S> {
     stream: S,
     _permit: Permit<PrincipalId>,
     end: Option<End>,
+    certified: Option<Certified>,
+}
+
+/// The certificate of an authenticated peer.
+struct Certified {
+    trust: Trust,
+    /// The one that has accepted it last.
+    state: Arc<State>,
+    chain: Vec<CertificateDer<'static>>,
+    linger: Duration,
+}
+
+impl Certified {
+    /// Whether its CA has been dropped since the last call.
+    fn is_dropped(&mut self) -> bool {
+        if self.trust.is_current(&self.state) {
+            return false;
+        }
+        self.state = self.trust.state();
+        self.trust.verify_chain(&self.state, &self.chain) == Err(VerifyError::WrongAuthority)
+    }
 }
 
 /// A lingering close. A mutation that was cut off could take effect, although its client reports the expiry.
 struct End {
-    of_requests: Pin<Box<Sleep>>,
+    /// `None` if they have ended at once.
+    of_requests: Option<Pin<Box<Sleep>>>,
     of_replies: Pin<Box<Sleep>>,
+}
+
+impl End {
+    fn after(time: Duration, linger: Duration) -> End {
+        let sleep = |time| Box::pin(tokio::time::sleep(time));
+        End { of_requests: (!time.is_zero()).then(|| sleep(time)), of_replies: sleep(time.saturating_add(linger)) }
+    }
 }
 
 /// How long the requests that a user sent before the expiry have for their replies. It is well below a lease.
@@ -341,8 +372,13 @@ const LINGER: Duration = Duration::from_secs(2);
 
 impl<S: AsyncRead + Unpin> AsyncRead for Guarded<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        // A peer with a renewed certificate reconnects.
+        if let Some(dropped) = self.certified.take_if(Certified::is_dropped) {
+            self.end = Some(End::after(Duration::ZERO, dropped.linger));
+        }
+
         if let Some(end) = &mut self.end
-            && end.of_requests.as_mut().poll(cx).is_ready()
+            && end.of_requests.as_mut().is_none_or(|timer| timer.as_mut().poll(cx).is_ready())
         {
             return end.of_replies.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()));
         }
@@ -382,9 +418,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_expired_connection_takes_no_request_and_stays_open_for_replies() {
         let (stream, mut client) = tokio::io::duplex(8);
-        let end = End { of_requests: Box::pin(sleep(LINGER)), of_replies: Box::pin(sleep(2 * LINGER)) };
+        let end = End::after(LINGER, LINGER);
         let permit = Permits::new(1, 1).take(PrincipalId(0)).unwrap();
-        let mut server = Guarded { stream, _permit: permit, end: Some(end) };
+        let mut server = Guarded { stream, _permit: permit, end: Some(end), certified: None };
         client.write_all(&[1, 2]).await.unwrap();
         assert_eq!(server.read_u8().await.unwrap(), 1);
 
