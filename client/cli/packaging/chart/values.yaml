@@ -24,6 +24,7 @@ node:
   # Lets an upgrade restart the nodes although one is not ready, which can cost the quorum for a while.
   upgradeUnready: false
   # Settings of docs/reference/settings.md, such as `repair_after_s: 30min` or `raft.heartbeat_ms: 200`.
+  # In --set, write such a dot as `\.`.
   settings: {}
   # Caches are sized by the limit.
   resources:
@@ -69,6 +70,8 @@ backup:
   restore: ""
   resources:
     requests: { cpu: 100m, memory: 256Mi }
+  nodeSelector: {}
+  tolerations: []
 
 monitoring:
   # Of the PrometheusRule and the PodMonitor, by which a Prometheus selects them.

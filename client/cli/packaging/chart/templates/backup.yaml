@@ -10,6 +10,8 @@ spec:
   {{- include "weft.pod" .root | nindent 2 }}
   automountServiceAccountToken: false
   restartPolicy: Never
+  nodeSelector: {{ toJson $backup.nodeSelector }}
+  tolerations: {{ toJson $backup.tolerations }}
   containers:
     - name: backup
       {{- include "weft.container" .root | nindent 6 }}
