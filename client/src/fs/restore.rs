@@ -83,8 +83,8 @@ impl Fs {
     /// policies, and for root its owners. The files share the snapshot's chunks.
     ///
     /// # Errors
-    /// No snapshot has the path; another file is at it (EEXIST); the copy would lose a policy that the caller cannot
-    /// attach. Files were erased (EACCES), or would overwrite a topic or a table's name, or open a table of a
+    /// No snapshot has the path; another file is at it (EEXIST). Files were erased or are closed to the caller (EACCES),
+    /// or would lose a policy that the caller cannot attach, overwrite a topic or a table's name, or open a table of a
     /// closed namespace (EINVAL); all others have then been restored.
     pub async fn restore(&self, path: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
         let path = path.as_ref();
@@ -110,6 +110,7 @@ impl Fs {
             links: Mutex::default(),
             erased: Mutex::default(),
             refused: Mutex::default(),
+            failed: Mutex::default(),
             restored: Mutex::new(restored),
         };
 
@@ -159,7 +160,13 @@ impl Fs {
             return Err(Error::new(first.as_path(), Refusal::new(Reason::Erased, why)));
         }
 
-        if let Some(error) = refusal_of(job.refused.into_inner()) {
+        let failed = job.failed.into_inner();
+        let mut refused = job.refused.into_inner();
+        refused.extend(failed.iter().filter_map(|error| match error.cause.refusal() {
+            Some(Refusal::Invalid { why }) => Some((error.path.clone(), why.as_str())),
+            _ => None,
+        }));
+        if let Some(error) = refusal_of(refused).or_else(|| failed.iter().min_by_key(|error| &error.path).cloned()) {
             return Err(error);
         }
 
@@ -277,6 +284,8 @@ struct Job<'a> {
     erased: Mutex<Vec<PathBuf>>,
     /// Those that were refused, each with the reason.
     refused: Mutex<Vec<(PathBuf, &'static str)>>,
+    /// The entries that are closed to the caller, or would lose a policy.
+    failed: Mutex<Vec<Error>>,
     restored: Mutex<Restored>,
 }
 
@@ -366,7 +375,10 @@ impl Job<'_> {
 
         // Only now does a topic exist, for its clients and for a repetition of this restore.
         for item in settings {
-            Box::pin(self.restore(item)).await?;
+            let topic = item.path.parent().unwrap_or(&item.path);
+            if !self.failed.lock().iter().any(|error| error.path.starts_with(topic)) {
+                Box::pin(self.restore(item)).await?;
+            }
         }
 
         for dir in made.iter().rev() {
@@ -384,7 +396,14 @@ impl Job<'_> {
                 Ok(None)
             }
             Err(error) if error.reason() != Reason::Erased => Err(at(&item.path)(error)),
-            _ => self.restore(item).await,
+            _ => match self.restore(item).await {
+                // A policy that only this entry has must not keep the others from coming back.
+                Err(error) if is_about_entry(&error) => {
+                    self.failed.lock().push(error);
+                    Ok(None)
+                }
+                restored => restored,
+            },
         }
     }
 
@@ -651,7 +670,7 @@ impl Job<'_> {
 }
 
 /// One error for all that was left out, by reason.
-fn refusal_of(mut refused: Vec<(PathBuf, &'static str)>) -> Option<Error> {
+fn refusal_of(mut refused: Vec<(PathBuf, &str)>) -> Option<Error> {
     refused.sort_by(|(one, why), (other, other_why)| (why, one).cmp(&(other_why, other)));
     let (first, _) = refused.first()?;
 
@@ -671,6 +690,10 @@ fn refusal_of(mut refused: Vec<(PathBuf, &'static str)>) -> Option<Error> {
         }
     }
     Some(Error::new(first.as_path(), Refusal::Invalid { why: text + "All other files were restored" }))
+}
+
+fn is_about_entry(error: &Error) -> bool {
+    error.reason() == Reason::Other && matches!(error.cause.refusal(), Some(Refusal::Invalid { .. } | Refusal::Denied))
 }
 
 fn is_topic_settings(item: &Item) -> bool {
