@@ -114,6 +114,34 @@ impl Volume {
         }
     }
 
+    /// The readable inodes below these directories that have further policies than their paths give, because they have
+    /// moved under those in another state of the volume.
+    pub async fn moved_below(&self, cred: &Cred, dirs: &[Ino]) -> Result<Vec<Ino>> {
+        let epoch = Some(self.epoch()).filter(|epoch| epoch.0 != 0);
+        let mut all = Vec::new();
+        for tops in dirs.chunks(MAX_ASKED) {
+            let mut cursor = Bytes::new();
+            loop {
+                let (list, next) =
+                    match self.ask(cred, VolumeAsk::MovedBelow { epoch, tops: tops.to_vec(), cursor }).await {
+                        Ok(GovernAnswer::Inodes { list, next }) => (list, next),
+                        Ok(_) => return Err(unexpected()),
+                        Err(error) if is_too_new(&error) => return Ok(Vec::new()),
+                        Err(error) => return Err(error),
+                    };
+                all.extend(list);
+                if next.is_empty() {
+                    break;
+                }
+                cursor = next;
+            }
+        }
+
+        all.sort_unstable();
+        all.dedup();
+        Ok(all)
+    }
+
     /// The readable inodes that one of up to 64 paths leads to, each with that path's position. A relative path may
     /// begin in any directory. They stand for all strictly governed matches, and include the directories that hold
     /// ledgers. Under a strict policy, the cost follows the number of the volume's directories. Needs feature level 12.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weft_core::access::guard::{Edit, Removals, Target, tables};
+use weft_core::access::guard::{Edit, Target, tables};
 use weft_core::entry::{Command, Cred};
 use weft_core::governance::audit::Event;
 use weft_core::ids::{Ino, VolumeId};
@@ -19,6 +19,8 @@ use crate::meta::Group;
 
 /// How long a request waits for this node's cluster map to be as new as its client's.
 const MAP_WAIT: Duration = Duration::from_secs(2);
+/// How long an attachment waits for the search of its tree for moved data.
+const SEARCH_WAIT: Duration = Duration::from_secs(1);
 
 /// Changes where the policies of a volume apply. Idempotent.
 pub(crate) async fn rebind(group: &Group, map: &SharedMap, volume: VolumeId, edit: &Edit) -> Result<(), Refusal> {
@@ -44,25 +46,13 @@ impl Request<'_> {
     /// Makes an edit that has been allowed.
     pub(super) async fn edit(&self, group: &Group, edit: &Edit) -> Result<(), Refusal> {
         self.await_map().await;
-        rebind(group, &self.enforcer.map, self.volume, edit).await
-    }
+        rebind(group, &self.enforcer.map, self.volume, edit).await?;
 
-    /// Precedes the removal of directories and tables that may have come under a policy since a snapshot.
-    pub(crate) async fn keep_in_snapshots(
-        &self,
-        group: &Group,
-        cred: &Cred,
-        op: &Op,
-        removals: &Removals,
-    ) -> Result<(), Refusal> {
-        if group.level()? < FeatureLevel::REFERENCES {
-            return Ok(());
+        // The search of a larger tree goes on in the background.
+        if matches!(edit, Edit::Label { attach: true, .. } | Edit::Cover { .. }) && !group.is_frozen() {
+            self.enforcer.await_moves(group, self.volume, SEARCH_WAIT).await?;
         }
-        let edit = group.read_local(|view| self.judging(view, cred, |judge| judge.before_removals(op, removals)))?;
-        match edit {
-            Some(edit) => self.edit(group, &edit).await,
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     /// After a rollback, a map that is older than the client's would take the kept volume for the main one.

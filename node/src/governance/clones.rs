@@ -1,15 +1,14 @@
-//! Finds the policies that a new clone needs for the tables and directories that have moved in its origin since the snapshot.
+//! Finds the policies that a new clone needs for the tables that have moved in its origin since the snapshot.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use weft_core::access::guard::MovedSearch;
 use weft_core::access::guard::moved_tables::{MissingPolicy, TableComparison, attachments_at};
 use weft_core::access::guard::tables::{self, TableLink, TableSearch};
 use weft_core::entry::Command;
 use weft_core::governance::audit::Event;
 use weft_core::ids::{Epoch, VolumeId};
 use weft_core::level::FeatureLevel;
-use weft_core::namespace::bindings::Bound;
 use weft_core::namespace::clone::{GovernedClone, Origin};
 use weft_core::namespace::restrictions::space_of;
 use weft_core::namespace::step::Step;
@@ -20,6 +19,8 @@ use super::Enforcer;
 use crate::meta::Group;
 
 const DIRS_PER_READ: usize = 512;
+/// The leader's other duties wait meanwhile.
+const MOVES_WAIT: Duration = Duration::from_secs(1);
 
 impl Enforcer {
     /// The command that creates a clone's records.
@@ -30,46 +31,34 @@ impl Enforcer {
             return Ok(plain);
         }
 
-        let mut needed = Vec::new();
-        for missing in missing_policies(group, from).await? {
-            needed.push((missing.bound()?, missing.dir, format!("the table {}", missing.table)));
+        if !self.await_moves(group, from.volume, MOVES_WAIT).await? {
+            return Err(Refusal::Busy { retry_after_ms: 200 });
         }
-        let tables = needed.len();
-        for (path, bound) in moved(group, from).await? {
-            if !needed[..tables].iter().any(|(known, at, _)| *at == path && known.policy() == bound.policy()) {
-                needed.push((bound, path, "this directory".into()));
-            }
-        }
+
+        let needed = missing_policies(group, from).await?;
         if needed.is_empty() {
             return Ok(plain);
         }
 
-        let governed = GovernedClone::new(clone, from, needed.iter().map(|(bound, ..)| bound.clone()).collect());
+        let bounds = needed.iter().map(MissingPolicy::bound).collect::<Result<_, _>>()?;
+        let governed = GovernedClone::new(clone, from, bounds);
         group.read(|view| governed.check(view)).await??;
 
         // The records come first, because a later leader that finds the clone makes none.
-        for (bound, path, holder) in needed {
+        for MissingPolicy { table, dir, policy, .. } in needed {
             self.reporter.push(Event {
                 time_ms: self.clock.now().millis(),
                 tenant: clone.tenant,
                 action: "policy-attached".into(),
                 volume: clone.id,
-                path,
-                detail: format!("policy {}, which {holder} has in the origin of this clone", bound.policy()),
+                path: dir,
+                detail: format!("policy {policy}, which the table {table} has in the origin of this clone"),
                 ..Event::default()
             });
         }
         self.reporter.flush().await?;
         Ok(Command::Step(Step::CloneGoverned(Box::new(governed))))
     }
-}
-
-async fn moved(group: &Group, from: Origin) -> Result<Vec<(String, Bound)>, Refusal> {
-    let mut search = MovedSearch::new(from.volume, from.epoch);
-    while group.query(|view| search.step(view)).await?? {
-        tokio::task::yield_now().await;
-    }
-    Ok(search.finish())
 }
 
 async fn missing_policies(group: &Group, from: Origin) -> Result<BTreeSet<MissingPolicy>, Refusal> {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::sync::Notify;
 use weft_core::access::guard::{self, BindingCache, Edit, ErasureFilter, Judge, Note, PlaceMemory, Subject, Target};
 use weft_core::access::principal::Principal;
 use weft_core::access::teams;
@@ -59,6 +60,8 @@ pub(crate) struct Enforcer {
     pub(super) hashes: Hashes,
     pub(super) snapshot_caches: SnapshotCaches,
     pub(super) places: PlaceMemory,
+    /// A request waits for the queue of moves.
+    pub(super) moves_awaited: Notify,
     bindings: BindingCache,
     /// Stands for every caller of a plaintext cluster.
     anonymous: Principal,
@@ -105,6 +108,7 @@ impl Enforcer {
             hashes: Hashes::default(),
             snapshot_caches: SnapshotCaches::default(),
             places: PlaceMemory::default(),
+            moves_awaited: Notify::new(),
             bindings: BindingCache::default(),
             anonymous,
         })

@@ -116,6 +116,12 @@ impl Request<'_> {
                 let (list, next) = group.read(|view| self.judging(view, cred, find)).await??;
                 Ok(GovernAnswer::Inodes { list, next })
             }
+            VolumeAsk::MovedBelow { epoch, tops, cursor } => {
+                Refusal::check_size("the list of inodes", tops.len() as u64, MAX_INSPECTED as u64)?;
+                let find = |judge: &mut Judge<'_>| judge.moved_below(epoch, &tops, &cursor);
+                let (list, next) = group.query(|view| self.judging(view, cred, find)).await??;
+                Ok(GovernAnswer::Inodes { list, next })
+            }
             VolumeAsk::MatchPaths { paths, cursor } => {
                 let find = |judge: &mut Judge<'_>| judge.match_paths(&paths, &cursor);
                 let (list, next) = group.read(|view| self.judging(view, cred, find)).await??;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_core::access::guard::ErasureFilter;
 use weft_core::entry::{Caller, Cred};
-use weft_core::ids::Ino;
+use weft_core::ids::{Ino, SpaceId};
 use weft_core::namespace::labels::Guard;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
@@ -58,27 +58,32 @@ impl Request<'_> {
         })
     }
 
-    /// Recalls the leases in trees that have moved under a policy. It does not wait, because the mover may return
-    /// its own only after the reply.
+    /// [`recall_within`] for trees of this volume.
     pub(crate) fn recall_moved(&self, group: &Arc<Group>, tops: Vec<Ino>) {
-        if tops.is_empty() {
-            return;
+        if !tops.is_empty()
+            && let Ok(Some(space)) = group.read_local(|view| restrictions::space_of(view, self.volume))
+        {
+            recall_within(group, space, tops);
         }
-
-        let group = group.clone();
-        let volume = self.volume;
-        tokio::spawn(async move {
-            let recall = async {
-                let leases = group.read_local(|view| match Guard::of_volume(view, volume)? {
-                    Some((space, _)) => restrictions::leases_within(view, space, &tops),
-                    None => Ok(Vec::new()),
-                })?;
-                group.recall_listed(&leases, Instant::now() + RECALL_TIMEOUT).await
-            };
-            // A new leader recalls all leases in guarded spaces.
-            if let Err(refusal) = recall.await {
-                tracing::debug!(%refusal, "failed to recall the leases in a moved directory");
-            }
-        });
     }
+}
+
+/// Recalls the leases in trees that have come under a policy. It does not wait, because the mover may return its own
+/// only after the reply.
+pub(crate) fn recall_within(group: &Arc<Group>, space: SpaceId, tops: Vec<Ino>) {
+    if tops.is_empty() {
+        return;
+    }
+
+    let group = group.clone();
+    tokio::spawn(async move {
+        let recall = async {
+            let leases = group.read_local(|view| restrictions::leases_within(view, space, &tops))?;
+            group.recall_listed(&leases, Instant::now() + RECALL_TIMEOUT).await
+        };
+        // A new leader recalls all leases in guarded spaces.
+        if let Err(refusal) = recall.await {
+            tracing::debug!(%refusal, "failed to recall the leases in a moved directory");
+        }
+    });
 }

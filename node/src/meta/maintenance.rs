@@ -13,9 +13,9 @@ use weft_core::ids::{Ino, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::{STEP_ORPHANS, STEP_RECORDS};
 use weft_core::machine;
-use weft_core::namespace::names;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
+use weft_core::namespace::{moves, names};
 use weft_core::refusal::Refusal;
 use weft_core::view::{View, ViewError};
 
@@ -130,9 +130,10 @@ async fn run_pass(group: &Arc<Group>, has_room: bool) -> Result<(), Refusal> {
     let cuts = pending.cuts.into_iter().map(|(volume, ino)| Step::FinishCut { volume, ino });
     run_concurrently(group, cuts, CONCURRENCY).await?;
 
-    // Policies and erasures find an open file by the directories above it.
-    let above = group.read_local(|view| machine::removed_parents(view, due.held.iter().copied()))?;
-    let reap = due.reap.into_iter().filter(|inode| !above.contains(inode)).collect();
+    // Policies and erasures find an open file by the directories above it, and so does the search for moved data.
+    let mut kept = group.read_local(|view| moves::unexamined(view, &pending.orphans))?;
+    kept.extend(group.read_local(|view| machine::removed_parents(view, due.held.iter().chain(&kept).copied()))?);
+    let reap = due.reap.into_iter().filter(|inode| !kept.contains(inode)).collect();
     run_concurrently(group, batch_orphans(reap), CONCURRENCY / STEP_ORPHANS).await
 }
 

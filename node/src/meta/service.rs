@@ -298,10 +298,6 @@ impl MetaService {
             moved = request.moved_under_policies(&group, &caller.cred, &parsed.op)?;
             with_timeout(limit, Box::pin(request.admit_older_result(&group, &parsed.op))).await?;
             removals = request.removals(&group, &caller.cred, &parsed.op)?;
-            if !removals.is_empty() || guard::dropped_tables(&parsed.op).next().is_some() {
-                let kept = request.keep_in_snapshots(&group, &caller.cred, &parsed.op, &removals);
-                with_timeout(limit, Box::pin(kept)).await?;
-            }
             events = request.change_events(&group, &caller.cred, &parsed.op);
         }
         if let Some(refusal) = disk_space::shortage(&self.groups, &group, &parsed.op) {

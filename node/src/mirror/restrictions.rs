@@ -6,6 +6,7 @@ use weft_core::ids::{Epoch, VolumeId};
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::read_state;
 use weft_core::mirror::restrictions::{changes, check_erased, check_inherited_after, check_unrestricted};
+use weft_core::namespace::moves;
 use weft_core::refusal::Refusal;
 use weft_core::site::peers::PeerSite;
 
@@ -32,7 +33,13 @@ impl Mirrors {
         match ask {
             MirrorRequest::Restrictions { after, .. } => {
                 let (list, next) = group.read(|view| changes(view, volume.space, after)).await?;
-                Ok(MirrorResponse::Restrictions { list, next })
+                let site = self.groups.map().get().site;
+                let inodes = list.iter().map(|(inode, _)| *inode);
+                let moves = group.query(|view| moves::for_mirror(view, site, volume.id, inodes)).await??;
+                Ok(match moves.is_empty() {
+                    true => MirrorResponse::Restrictions { list, next },
+                    false => MirrorResponse::RestrictionsAndMoves { list, moves, next },
+                })
             }
             MirrorRequest::CheckUnrestricted { from, to, .. } => {
                 group.read(|view| check_unrestricted(view, volume.id, from, to)).await??;

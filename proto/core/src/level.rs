@@ -197,7 +197,7 @@ impl Step {
             Step::Fence { .. } | Step::SwapSettings { .. } => FeatureLevel::REFERENCES,
             Step::NoteRestrictions { .. } | Step::CloneGoverned(_) => FeatureLevel::REFERENCES,
             Step::RewindClock => FeatureLevel::HANDOVER,
-            Step::Comment { .. } | Step::NoteLoss(_) => FeatureLevel::REFERENCES,
+            Step::Comment { .. } | Step::NoteLoss(_) | Step::FollowMoves { .. } => FeatureLevel::REFERENCES,
             Step::IndexNames | Step::HoldSnapshot { .. } | Step::EndHold { .. } => FeatureLevel::REFERENCES,
             Step::Restrict { .. } | Step::EraseFiles { .. } | Step::KeepTombstone(_) => FeatureLevel::REFERENCES,
             Step::Image(step) => step.level(),
@@ -513,6 +513,7 @@ impl MirrorResponse {
             | MirrorResponse::Deleted(_)
             | MirrorResponse::Cycle(_)
             | MirrorResponse::Restrictions { .. }
+            | MirrorResponse::RestrictionsAndMoves { .. }
             | MirrorResponse::Inheritance { .. }
             | MirrorResponse::Unchanged(_)
             | MirrorResponse::Packed { .. } => return self,

@@ -24,7 +24,7 @@ pub use crate::namespace::recount::recount;
 use crate::namespace::session::{self, Dedup};
 use crate::namespace::step::{self, PendingSteps, Step};
 use crate::namespace::tx::Tx;
-use crate::namespace::{clone, compact, fence, lease, names, ops, relocate, snapshot, volume};
+use crate::namespace::{clone, compact, fence, lease, moves, names, ops, relocate, snapshot, volume};
 use crate::record::{ChunkRef, Head, Session};
 use crate::refusal::Refusal;
 use crate::site;
@@ -197,6 +197,9 @@ fn apply_own<'a>(
         }
         Command::Step(Step::Restrict { volume, list }) => {
             return step_on(view, now, *volume, |tx| crate::namespace::restrictions::restrict(tx, list));
+        }
+        Command::Step(Step::FollowMoves { volume, step }) => {
+            return step_on(view, now, *volume, |tx| moves::apply(tx, step));
         }
         Command::Step(Step::KeepTombstone(tombstone)) => {
             return step_on(view, now, tombstone.volume, |tx| Ok(tombstone.store(tx)));

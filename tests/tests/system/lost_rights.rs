@@ -280,24 +280,6 @@ fn older_hard_links_are_published_audited_and_reached_by_any_name() {
 }
 
 #[test]
-fn a_directory_that_has_moved_under_a_policy_stays_closed_in_a_clone_and_after_a_rollback() {
-    let cluster = Cluster::start_secure(1);
-    let admin = cluster.shell();
-    admin.run(
-        "weft user add intern --uids '*' --out intern; weft volume create v; mkdir -p t/{secret,open/moved}
-         touch t/open/{stayed,moved/f}; weft put -q -r t /v/t; weft snapshot create v@s
-         weft policy create p --read r:admin --write r:admin; weft policy attach p /v/t/secret
-         weft mv /v/t/open/moved /v/t/secret
-         weft volume clone v@s c; weft snapshot rollback v@s; weft mv /v/t/open /v/t/renamed",
-    );
-
-    for dir in ["/c/t/open", "/v/t/renamed", "/v/.snapshot/s/t/open"] {
-        admin.run(&format!("weft cat {dir}/stayed --credential intern"));
-        admin.fails(&format!("weft cat {dir}/moved/f --credential intern"), "permission denied");
-    }
-}
-
-#[test]
 #[ignore = "system tier: needs a mount"]
 fn a_mount_opens_the_new_snapshot_of_a_reused_name() {
     let mut cluster = Cluster::start_secure(1);

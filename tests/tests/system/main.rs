@@ -33,6 +33,7 @@ mod many_files;
 mod memory;
 mod mirrors;
 mod mount_service;
+mod moved_data;
 mod network;
 mod node_down;
 mod open_files;

@@ -158,7 +158,8 @@ impl Origins {
         input: &str,
         path: &str,
     ) -> Result<()> {
-        for batch in batches(inodes, input) {
+        for mut batch in batches(inodes, input) {
+            batch.inos.extend(batch.volume.moved_below(fs.cred(), &batch.inos).await.at(input)?);
             batch.add_to(fs, &mut self.policies).await?;
             self.record(&batch.volume, input, path).inos.extend(&batch.inos);
             self.batches.push(batch);
@@ -185,6 +186,7 @@ impl Origins {
             self.record(&top.volume, input, path).trees.insert(top.found.ino);
             if top.found.kind == Kind::Directory {
                 self.trees.insert(path.into());
+                self.add_moved(fs, &top, input, path).await?;
             }
             if !has_subdirectories(&top) {
                 return Ok(());
@@ -236,6 +238,17 @@ impl Origins {
             }
             Ok(())
         })
+    }
+
+    /// Adds what has moved under a policy, if `top` is a copy from before that.
+    async fn add_moved(&mut self, fs: &Fs, top: &Resolved, input: &str, path: &str) -> Result<()> {
+        let inos = top.volume.moved_below(fs.cred(), &[top.found.ino]).await.at(path)?;
+        if !inos.is_empty() {
+            let batch = Batch { volume: top.volume.clone(), inos, input: input.into() };
+            batch.add_to(fs, &mut self.policies).await?;
+            self.batches.push(batch);
+        }
+        Ok(())
     }
 
     /// As [`Origins::add_tree`], for an input whose identity the manifest has anyway.

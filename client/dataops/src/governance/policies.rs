@@ -330,7 +330,8 @@ pub(crate) async fn check_copy(
     for id in origins.iter().map(|(volume, _)| *volume).collect::<BTreeSet<_>>() {
         let volume = fs.client().volume_by_id(id).await?;
         let Some(attached) = volume.attachments(fs.cred()).await? else { continue };
-        let inos: Vec<_> = origins.iter().filter(|(volume, _)| *volume == id).map(|(_, ino)| *ino).collect();
+        let mut inos: Vec<_> = origins.iter().filter(|(volume, _)| *volume == id).map(|(_, ino)| *ino).collect();
+        inos.extend(volume.moved_below(fs.cred(), &inos).await?);
         for found in inspect_all(fs, &volume, &inos).await? {
             // The policies of a snapshot-only inode are unknown, so require all of the volume's.
             let any = || attached.iter().flat_map(|(_, policies)| policies.clone()).collect();

@@ -3,19 +3,21 @@
 use std::collections::BTreeSet;
 
 use weft_core::entry::Command;
-use weft_core::ids::{Epoch, VolumeId};
+use weft_core::governance::hints::Birth;
+use weft_core::ids::{Epoch, Ino, VolumeId};
 use weft_core::image::withdrawals::{self, Withdrawal};
 use weft_core::image::{END, START};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::DestinationState;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::restrictions::{RestrictionCursor, inherited_late};
+use weft_core::namespace::moves::{MoveRecord, MoveStep};
 use weft_core::namespace::restrictions::{MAX_BATCH, space_of};
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 
 use super::Replicator;
-use crate::governance::restrict;
+use crate::governance::{recall_within, restrict};
 use crate::mirror::link::{Link, unexpected};
 
 impl Replicator {
@@ -37,11 +39,15 @@ impl Replicator {
         let mut after = self.group.read_local(|view| RestrictionCursor::of(view, volume))?;
         loop {
             let ask = MirrorRequest::Restrictions { volume: source, after };
-            let (list, next) = match self.ask_unless_older(target, &ask).await? {
-                Some(MirrorResponse::Restrictions { list, next }) if next != after || next.is_at_end() => (list, next),
+            let (list, moves, next) = match self.ask_unless_older(target, &ask).await? {
+                Some(MirrorResponse::Restrictions { list, next }) => (list, Vec::new(), next),
+                Some(MirrorResponse::RestrictionsAndMoves { list, moves, next }) => (list, moves, next),
                 Some(_) => return Err(unexpected()),
                 None => return Ok(()),
             };
+            if next == after && !next.is_at_end() {
+                return Err(unexpected());
+            }
 
             let mut policies = BTreeSet::new();
             for (_, restriction) in &list {
@@ -55,6 +61,7 @@ impl Replicator {
                 late.extend(self.group.read_local(|view| inherited_late(view, volume, batch))?);
             }
             self.mirrors.mark_uncovered(&self.group, &late).await?;
+            self.take_moves(&moves).await?;
 
             if next != after {
                 self.group.propose(None, Command::Step(Step::NoteRestrictions { volume, cursor: next })).await?;
@@ -65,6 +72,20 @@ impl Replicator {
             }
             after = next;
         }
+    }
+
+    async fn take_moves(&self, all: &[(Birth, MoveRecord)]) -> Result<(), Refusal> {
+        let volume = self.volume;
+        let Some(space) = self.group.read_local(|view| space_of(view, volume))? else { return Ok(()) };
+
+        for batch in all.chunks(MAX_BATCH) {
+            let step = Box::new(MoveStep::Record(batch.to_vec()));
+            self.group.propose(None, Command::Step(Step::FollowMoves { volume, step })).await?;
+
+            let tops = batch.iter().map(|(inode, record)| if record.is_update() { Ino::ROOT } else { inode.ino });
+            recall_within(&self.group, space, Vec::from_iter(tops.collect::<BTreeSet<_>>()));
+        }
+        Ok(())
     }
 
     /// Fails while the volume `source` serves data that is erased here. A mirror may only read its source, so it cannot

@@ -144,6 +144,7 @@ code_enum!(Step {
     121 => HoldSnapshot { volume, hold },
     122 => EndHold { volume, hold },
     133 => CloneGoverned(clone),
+    184 => FollowMoves { volume, step },
 });
 code_struct!(GovernedClone { volume, slot, from, bounds });
 code_struct!(Piece { offset, len, sum });

@@ -78,6 +78,7 @@ use crate::namespace::labels::{Attachment, Guard};
 use crate::namespace::lease::LeaseInvalidation;
 use crate::namespace::lease::Room;
 use crate::namespace::lock::{Lock, LockKind, LockSet};
+use crate::namespace::moves::{MoveRecord, MoveStep, MoveSummary, QueuedMove};
 use crate::namespace::op::{AllocateMode, Commit, Op, RenameMode, SetAttr, SetTime, WriteBackItem, XattrMode};
 use crate::namespace::outcome::Outcome;
 use crate::namespace::relocate::Move;
@@ -194,6 +195,7 @@ fn formats() -> Vec<Format> {
         ClusterSecret JobBinding JobIdentity Purpose
         Claim Handover Lineage Marks Role Stance Takeover SlotSwap
         Doubts GovernedClone Governing Inherited ReservedGids Restriction RestrictionSummary
+        MoveRecord MoveStep MoveSummary QueuedMove
     }
 }
 
@@ -259,6 +261,8 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         junction_name(SlotId(7), volume, epoch, ino, &name)
         site_purged_slot(space, SlotId(7)) site_pin_holder(space, 7, 8) site_mirror_dependents(space, 7, SpaceId(8))
         site_received_protections(SlotId(7)) site_own_group(space)
+        move_summary(space) moves(space, Birth { ino, time: Timestamp { secs: 7, nanos: 8 } }) moved_under(space, 7)
+        clone_origins(space, volume) queued_move(space, volume, ino) searched_attachments(space) unfollowed(space)
         standby_mark(7) site_lineage() site_handover() site_former_name(SiteId(7)) site_fenced(SiteId(7))
     };
     for (name, key) in &all {

@@ -25,6 +25,7 @@ use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding};
 use crate::namespace::comments::Comment;
 use crate::namespace::labels::{Attachment, Guard};
 use crate::namespace::lease::Room;
+use crate::namespace::moves::{MoveRecord, MoveStep, MoveSummary, QueuedMove};
 use crate::namespace::restrictions::{Inherited, Restriction, RestrictionSummary};
 use crate::namespace::snapshot::{PinUsage, SnapshotHold};
 
@@ -195,6 +196,7 @@ code_enum!(VolumeAsk {
     181 => Namesakes,
     185 => FindLedgers(cursor),
     186 => MatchPaths { paths, cursor },
+    187 => MovedBelow { epoch, tops, cursor },
     110 => MovedAliases { former, protections },
     111 => InspectVersions { user, versions },
     112 => CheckOpenFile { epoch, file, is_sealed, version },
@@ -266,6 +268,10 @@ code_struct!(Governing { attached, inherited, strict, is_erased });
 code_struct!(Inherited { policy, input, is_lifted });
 code_struct!(Restriction { inherited, is_erased });
 code_struct!(RestrictionSummary { position, policies, has_erasures });
+code_struct!(MoveRecord { volume, is_main, version, places, attachments });
+code_struct!(MoveSummary { ticket, queued, trees, has_records });
+code_struct!(QueuedMove { volume, ino, from, last_name, is_tree, ticket });
+code_enum!(MoveStep { 1 => Search, 2 => Record(list), 3 => Finish { entries, searched } });
 code_struct!(Birth { ino, time });
 code_struct!(VersionTrace { tree, is_erased, sources, files });
 code_struct!(VersionPath { epoch, dir, below, version });

@@ -136,6 +136,7 @@ code_enum!(MirrorResponse {
     21 => Cycle(is_found),
     140 => Restrictions { list, next },
     141 => Inheritance { inherited, strict },
+    142 => RestrictionsAndMoves { list, moves, next },
     213 => Unchanged(marks),
     231 => Shared { offered, policies, tenant, protections, groups },
 });

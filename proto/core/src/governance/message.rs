@@ -254,6 +254,8 @@ pub enum VolumeAsk {
     Namesakes,
     /// `Inodes`; see [`crate::access::guard::Judge::find_ledgers`]. Needs feature level 12.
     FindLedgers(Bytes),
+    /// Lists the inodes below these directories that have further policies because they have moved elsewhere. `Inodes`.
+    MovedBelow { epoch: Option<Epoch>, tops: Vec<Ino>, cursor: Bytes },
     /// `Matches`; see [`crate::access::guard::Judge::match_paths`]. Needs feature level 12.
     MatchPaths { paths: Vec<String>, cursor: Bytes },
     /// `Done`. Audits the caller's reads, each as a directory and an inode in it. Nodes before feature level 12 lack it.
@@ -385,7 +387,8 @@ pub enum GovernAnswer {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Governing {
-    /// Those on it and on the directories above it in its volume. They decide reading and writing.
+    /// Those on it and on the directories above it in its volume, which decide reading and writing, and those under which
+    /// it has moved in another state of the volume, which decide only reading.
     pub attached: Vec<String>,
     /// Those that it or a directory above it has inherited, also if they were lifted. They decide only reading.
     pub inherited: Vec<Inherited>,

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::mirrors::{CARRIED, COPIES, MIRRORS, ORIGINS};
+use super::moves::UNFOLLOWED;
 use super::names::NAMES;
 use super::snapshots::{CLONES, DYING, FENCES, SCHEDULES, SETTLING};
 use super::storage::{LAZY, LOCATORS, UNNEEDED};
@@ -34,7 +35,7 @@ pub(crate) fn class(key: &[u8]) -> Option<Class> {
         SITE => return site_class(*key.get(1)?),
         HEADS | ORPHANS | CUTS | DROPPED | SMALL | VOLUME | ATIMES => Class::Volume,
         DYING | SCHEDULES | CLONES | SETTLING | MIRRORS | CARRIED => Class::Volume,
-        CHUNKS | SPACES | GUARDS | ORIGINS | COPIES => Class::Space,
+        CHUNKS | SPACES | GUARDS | UNFOLLOWED | ORIGINS | COPIES => Class::Space,
         GROUP | SESSIONS | REPLIES | ENDED | FREED | STAGED | RECEIVED => Class::Local,
         // It holds versions of this cluster's map.
         FENCES => Class::Local,

@@ -19,6 +19,7 @@ use crate::governance::protection::Protection;
 use crate::ids::{ChunkId, Epoch, GroupId, Ino, NodeId, PgId, SiteId, SpaceId, VolumeId};
 use crate::level::FeatureLevel;
 use crate::name::Name;
+use crate::namespace::moves::MoveRecord;
 use crate::namespace::restrictions::Restriction;
 use crate::refusal::Refusal;
 use crate::site::peers::PeerSite;
@@ -288,6 +289,8 @@ pub enum MirrorResponse {
     Inheritance { inherited: Vec<Policy>, strict: Vec<String> },
     /// The volume's marks, unless it has changed.
     Unchanged(Option<LossMarks>),
+    /// As `Restrictions`, if any of their inodes has moved under a policy.
+    RestrictionsAndMoves { list: Vec<(Birth, Restriction)>, moves: Vec<(Birth, MoveRecord)>, next: RestrictionCursor },
 }
 
 /// The handshake message that identifies a peer.

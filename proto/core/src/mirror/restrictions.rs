@@ -296,11 +296,9 @@ pub(crate) fn extend_chain(
     out: &mut Overlay<'_>,
     space: SpaceId,
     position: u64,
-    dir: Birth,
-    restriction: &Restriction,
+    change: &[u8],
 ) -> Result<(), ViewError> {
-    let change = codec::encode(&(dir, restriction.clone()));
-    let hash = xxh3_64_with_seed(&change, hash_at(out, space, position - 1)?).max(1);
+    let hash = xxh3_64_with_seed(change, hash_at(out, space, position - 1)?).max(1);
     out.put(keys::restriction_hash(space, position), codec::encode(&hash));
     Ok(())
 }

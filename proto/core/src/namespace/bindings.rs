@@ -4,12 +4,14 @@
 //! that moves. The leader works out each new list ([`crate::access::guard::Edit`]), and the state machine only stores
 //! it.
 
+use xxhash_rust::xxh3::xxh3_64;
+
 use super::fail::Fail;
 use super::inode::Inode;
 use super::labels::{self, Attachment, Guard};
 use super::outcome::Outcome;
-use super::records;
 use super::tx::Tx;
+use super::{moves, records};
 use crate::ids::{Ino, SlotId, SpaceId, VolumeId};
 use crate::name::Name;
 use crate::refusal::Refusal;
@@ -74,6 +76,11 @@ pub struct Rebinding {
 }
 
 impl Bound {
+    /// Identifies the attachment that it is a part of, on every site. Records store it, so it never changes.
+    pub(crate) fn attachment(&self) -> u64 {
+        xxh3_64(&codec::encode(&(self.policy.clone(), self.path.clone())))
+    }
+
     pub(crate) fn is_on(&self, ino: Ino, inode: &Inode) -> bool {
         self.dir.is_some_and(|(dir, born)| dir == ino && (ino == Ino::ROOT || born == inode.btime))
     }
@@ -118,6 +125,10 @@ pub(crate) fn rebind(tx: &mut Tx<'_>, change: &Rebinding) -> Result<Outcome, Fai
     guard.attachments.retain(|each| !change.adopted.contains(each));
     tx.out.put(keys::guard(space), codec::encode(&guard));
     tx.out.put(keys::bindings(space), codec::encode(&change.bindings));
+
+    if change.changes_rights || !change.adopted.is_empty() {
+        moves::note_policy(tx, Ino::ROOT)?;
+    }
 
     if let Some(token) = mirror_token(&tx.out, tx.volume)? {
         tx.out.put(keys::bindings_source(space, tx.volume), codec::encode(&token));

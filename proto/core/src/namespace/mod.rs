@@ -23,6 +23,7 @@ pub(crate) mod layers;
 pub mod lease;
 pub mod lock;
 pub(crate) mod map;
+pub mod moves;
 pub mod names;
 pub mod op;
 pub(crate) mod ops;

@@ -14,14 +14,14 @@ use super::inode::{Dirent, Kind};
 use super::labels::{self, Guard};
 use super::lease::{self, LeaseInfo};
 use super::outcome::Outcome;
-use super::records;
 use super::tx::Tx;
+use super::{moves, records};
 use crate::access::guard::{seen, split};
 use crate::access::principal::check_name;
 use crate::governance::audit::MAX_TEXT;
 use crate::governance::hints::Birth;
 use crate::ids::{Ino, SpaceId, VolumeId};
-use crate::mirror::restrictions::{are_mirrored, note_foreign};
+use crate::mirror::restrictions::{are_mirrored, extend_chain, note_foreign};
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys, machine};
@@ -187,13 +187,19 @@ pub(crate) fn restrict(tx: &mut Tx<'_>, list: &[(Birth, Restriction)]) -> Result
 
     // A reversed mirror gets its own restrictions back. Only those that are new to their directory can be another site's.
     let mut new: Vec<String> = Vec::new();
+    let mut inheriting = Vec::new();
     for (dir, restriction) in list {
         let known = Restriction::of(&tx.out, space, *dir)?.inherited;
         let added = restriction.in_force().filter(|each| known.iter().all(|old| old.policy != each.policy));
+        let count = new.len();
         new.extend(added.map(|each| each.policy.clone()));
+        inheriting.extend((new.len() > count).then_some(dir.ino));
     }
 
     store(&mut tx.out, space, list)?;
+    for dir in inheriting {
+        moves::note_policy(tx, dir)?;
+    }
     if !new.is_empty() && are_mirrored(&tx.out, tx.volume)? {
         note_foreign(&mut tx.out, space, &new)?;
     }
@@ -204,7 +210,7 @@ pub(crate) fn restrict(tx: &mut Tx<'_>, list: &[(Birth, Restriction)]) -> Result
 pub(crate) fn store(out: &mut Overlay<'_>, space: SpaceId, list: &[(Birth, Restriction)]) -> Result<(), Fail> {
     let mut summary = RestrictionSummary::of(out, space)?;
     for (dir, new) in list {
-        let (position, mut restriction) = stored(out, space, *dir)?;
+        let mut restriction = Restriction::of(out, space, *dir)?;
         if !restriction.merge(new) {
             continue;
         }
@@ -220,17 +226,42 @@ pub(crate) fn store(out: &mut Overlay<'_>, space: SpaceId, list: &[(Birth, Restr
             }
         }
 
-        if position > 0 {
-            out.remove(keys::restriction_change(space, position));
-        }
-        summary.position += 1;
         summary.has_erasures |= new.is_erased;
-        crate::mirror::restrictions::extend_chain(out, space, summary.position, *dir, &restriction)?;
-        out.put(keys::restriction_change(space, summary.position), codec::encode(dir));
-        out.put(keys::restriction(space, *dir), codec::encode(&(summary.position, restriction)));
+        let change = codec::encode(&(*dir, restriction.clone()));
+        append(out, space, &mut summary, *dir, restriction, &change)?;
     }
 
     out.put(keys::restriction_summary(space), codec::encode(&summary));
+    Ok(())
+}
+
+/// Gives an inode the next position without changing its restriction, so that mirrors learn of its [moves].
+pub(crate) fn announce(out: &mut Overlay<'_>, space: SpaceId, inode: Birth, records: &[u8]) -> Result<(), ViewError> {
+    let mut summary = RestrictionSummary::of(out, space)?;
+    let restriction = Restriction::of(out, space, inode)?;
+    append(out, space, &mut summary, inode, restriction, &[&codec::encode(&inode), records].concat())?;
+    out.put(keys::restriction_summary(space), codec::encode(&summary));
+    Ok(())
+}
+
+/// Stores a restriction at the next position. `change` enters the hash chain.
+fn append(
+    out: &mut Overlay<'_>,
+    space: SpaceId,
+    summary: &mut RestrictionSummary,
+    dir: Birth,
+    restriction: Restriction,
+    change: &[u8],
+) -> Result<(), ViewError> {
+    let (last, _) = stored(out, space, dir)?;
+    if last > 0 {
+        out.remove(keys::restriction_change(space, last));
+    }
+
+    summary.position += 1;
+    extend_chain(out, space, summary.position, change)?;
+    out.put(keys::restriction_change(space, summary.position), codec::encode(&dir));
+    out.put(keys::restriction(space, dir), codec::encode(&(summary.position, restriction)));
     Ok(())
 }
 

@@ -182,6 +182,13 @@ pub enum Step {
     CloneGoverned(Box<super::clone::GovernedClone>),
     /// Records lost chunks, or the end of a loss.
     NoteLoss(Box<crate::storage::losses::Loss>),
+    /// Keeps the copies of [moved data](super::moves) closed.
+    FollowMoves {
+        /// A volume of the space.
+        volume: VolumeId,
+        /// The step.
+        step: Box<super::moves::MoveStep>,
+    },
 }
 
 /// Background work queued in a group's records.

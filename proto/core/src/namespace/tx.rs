@@ -3,6 +3,7 @@
 use crate::access::{self, EXECUTE, SGID, WRITE};
 use crate::codec;
 use crate::entry::Cred;
+use crate::governance::hints::Birth;
 use crate::ids::{ClientId, Ino, VolumeId};
 use crate::keys;
 use crate::level::FeatureLevel;
@@ -14,7 +15,7 @@ use crate::namespace::flags::Flags;
 use crate::namespace::inode::{Attr, Dirent, Inode, Kind};
 use crate::namespace::layers::Layers;
 use crate::namespace::lease::{Intent, Reservations, Room};
-use crate::namespace::{atime, lease, records, snapshot};
+use crate::namespace::{atime, lease, moves, records, snapshot};
 use crate::record::{Head, Nameless};
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
@@ -356,6 +357,7 @@ impl Tx<'_> {
             self.make_orphan(ino, &inode, true);
         }
         self.put_inode(ino, &inode);
+        moves::note_unlink(self, Birth { ino, time: inode.btime }, (dir, name))?;
         Ok(self.attr(ino, &inode))
     }
 

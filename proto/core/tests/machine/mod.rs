@@ -15,6 +15,7 @@ mod mirror_restrictions;
 mod mirror_reversal;
 mod mirror_state;
 mod mirrors;
+mod moves;
 mod names;
 mod posix;
 mod read_leases;

@@ -8,7 +8,7 @@ use super::scope::Scope;
 use super::{seen, split};
 use crate::access::principal::check_name;
 use crate::codec;
-use crate::ids::{Epoch, Ino, VolumeId};
+use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
 use crate::limits::MAX_LABELS;
 use crate::name::Name;
 use crate::namespace::bindings::{
@@ -18,7 +18,7 @@ use crate::namespace::fail::Fail;
 use crate::namespace::inode::Kind;
 use crate::namespace::labels::{Guard, labels};
 use crate::namespace::layers::Layers;
-use crate::namespace::{records, snapshot};
+use crate::namespace::{moves, records, snapshot};
 use crate::refusal::Refusal;
 use crate::site::Volume;
 use crate::view::{View, ViewError};
@@ -54,8 +54,6 @@ pub enum Edit {
         /// The policy.
         policy: String,
     },
-    /// Binds policies to directories that are about to be removed, in this volume and its later clones.
-    KeepInSnapshots(Vec<Bound>),
 }
 
 /// The list of a space while it is edited.
@@ -129,7 +127,7 @@ impl Edit {
                 MAX_BYTES as u64,
             )?;
         }
-        let changes_rights = !matches!(self, Edit::Keep(_) | Edit::KeepInSnapshots(_));
+        let changes_rights = !matches!(self, Edit::Keep(_));
         Ok(Some(Rebinding { bindings, adopted, labels, changes_rights }))
     }
 }
@@ -155,6 +153,12 @@ pub(super) fn is_needed(view: &dyn View, volumes: &[VolumeId], bound: &Bound) ->
         }
     }
     Ok(false)
+}
+
+/// Whether a binding is all that is left of the attachment of a removed directory, into which data had moved.
+pub(super) fn closes_copies(view: &dyn View, space: SpaceId, list: &[Binding], bound: &Bound) -> Result<bool, Fail> {
+    let has_path = list.iter().any(|each| each.bound == at(&bound.path, &bound.policy));
+    Ok(!has_path && moves::is_named(view, space, bound.attachment())?)
 }
 
 /// Whether a policy is bound to a directory that is not reclaimed yet, even if it is removed.
@@ -232,12 +236,6 @@ impl<'a> Draft<'a> {
             Edit::Detach { path, policy } => self.detach(path, policy),
             Edit::Keep(moved) => {
                 moved.iter().for_each(|bound| self.add(self.scope.bind(bound.clone())));
-                self.prune().map(|()| None)
-            }
-            Edit::KeepInSnapshots(removed) => {
-                for bound in removed {
-                    self.add(Binding { bound: bound.clone(), owner: self.scope.volume.slot, volumes: vec![self.id()] });
-                }
                 self.prune().map(|()| None)
             }
             Edit::Mirror(theirs) => self.mirror(theirs).map(|()| None),
@@ -407,12 +405,14 @@ impl<'a> Draft<'a> {
     fn prune(&mut self) -> Result<(), Fail> {
         let all = self.volumes()?;
 
-        for mut binding in std::mem::take(&mut self.list) {
+        let before = std::mem::take(&mut self.list);
+        for mut binding in before.iter().cloned() {
             let is_everywhere = binding.volumes.is_empty();
             binding.volumes.retain(|id| all.contains(id) || self.scope.related.iter().any(|new| new.id == *id));
             if (is_everywhere || !binding.volumes.is_empty())
                 && (is_needed(self.view, &all, &binding.bound)?
-                    || may_hold_open_files(self.view, &all, &binding.bound)?)
+                    || may_hold_open_files(self.view, &all, &binding.bound)?
+                    || closes_copies(self.view, self.scope.space(), &before, &binding.bound)?)
             {
                 self.list.push(binding);
             }

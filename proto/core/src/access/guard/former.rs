@@ -48,11 +48,6 @@ impl Removals {
         self.0.is_empty()
     }
 
-    /// Those that have policies.
-    pub(super) fn governed(&self) -> impl Iterator<Item = Ino> {
-        self.0.iter().filter(|(_, dir)| !dir.policies.is_empty()).map(|(ino, _)| *ino)
-    }
-
     /// Whether a mutation can have any.
     pub fn are_possible(op: &Op) -> bool {
         match op {

@@ -1,6 +1,6 @@
 //! The bindings of a space, decoded once and sorted, so that a request costs the same however many there are.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
@@ -28,6 +28,9 @@ pub(super) struct Index {
     /// The positions of those that are bound to paths, in the order of the paths.
     pub(super) paths: Vec<usize>,
     dirs: BTreeMap<Ino, Vec<usize>>,
+    /// The attachment of each, and the positions by attachment.
+    pub(super) attachments: Vec<u64>,
+    by_attachment: BTreeSet<(u64, usize)>,
     /// The names under which inodes were last found.
     hints: Mutex<BTreeMap<Ino, Name>>,
 }
@@ -65,12 +68,22 @@ impl Index {
         }
 
         paths.sort_by_key(|at| &list[*at].bound.path);
-        Index { record, list, paths, dirs, hints: Mutex::default() }
+        let attachments: Vec<u64> = list.iter().map(|binding| binding.bound.attachment()).collect();
+        let by_attachment = attachments.iter().copied().zip(0..).collect();
+        Index { record, list, paths, dirs, attachments, by_attachment, hints: Mutex::default() }
     }
 
     /// Those that are bound to a directory with this number, in any volume.
     pub(super) fn on(&self, ino: Ino) -> impl Iterator<Item = &Binding> {
-        self.dirs.get(&ino).into_iter().flatten().map(|at| &self.list[*at])
+        self.positions_on(ino).iter().map(|at| &self.list[*at])
+    }
+
+    pub(super) fn positions_on(&self, ino: Ino) -> &[usize] {
+        self.dirs.get(&ino).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn of_attachment(&self, id: u64) -> impl Iterator<Item = &Binding> {
+        self.by_attachment.range((id, 0)..=(id, usize::MAX)).map(|(_, at)| &self.list[*at])
     }
 
     pub(super) fn path(&self, at: usize) -> &[Name] {
@@ -82,6 +95,19 @@ impl Index {
         let start = ways.partition_point(|at| self.path(*at)[depth] < *name);
         let end = ways.partition_point(|at| self.path(*at)[depth] <= *name);
         &ways[start..end]
+    }
+
+    /// The positions of those that are bound to a path, or to one above it.
+    pub(super) fn along<'a>(&self, mut path: impl Iterator<Item = &'a Name>) -> Vec<usize> {
+        let mut found = Vec::new();
+        let mut ways = &self.paths[..];
+        for depth in 0.. {
+            let (ending, longer) = ways.split_at(ways.partition_point(|way| self.path(*way).len() == depth));
+            found.extend(ending);
+            let Some(name) = path.next() else { break };
+            ways = self.through(longer, depth, name);
+        }
+        found
     }
 
     pub(super) fn hint(&self, ino: Ino) -> Option<Name> {

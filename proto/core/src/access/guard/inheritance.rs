@@ -1,5 +1,7 @@
 //! The [restrictions](crate::namespace::restrictions) of an inode, and who may add to them.
 
+use std::collections::BTreeSet;
+
 use super::scope::Scope;
 use super::{Judge, seen, split};
 use crate::access::{STICKY, WRITE, owns, verdict};
@@ -30,7 +32,7 @@ impl<'a> Judge<'a> {
         let Ok(place) = split(self.place(epoch, ino))? else { return Ok(None) };
         let strict = place.deciding(Right::Read).into_iter().filter(|policy| self.is_strict_at(&place, policy));
         Ok(Some(Governing {
-            attached: place.policies.iter().cloned().collect(),
+            attached: BTreeSet::from_iter(place.attached()).into_iter().map(String::from).collect(),
             inherited: place.restrictions.iter().flat_map(|(_, each)| each.inherited.clone()).collect(),
             strict: strict.map(String::from).collect(),
             is_erased: place.is_erased(),
@@ -143,7 +145,11 @@ impl<'a> Judge<'a> {
         self.subject.rules.decide_inherited(policy, self.subject.user, self.subject.now)
     }
 
-    fn summary(&self) -> Result<&(SpaceId, RestrictionSummary), Fail> {
+    pub(super) fn space(&self) -> Result<SpaceId, Fail> {
+        Ok(self.summary()?.0)
+    }
+
+    pub(super) fn summary(&self) -> Result<&(SpaceId, RestrictionSummary), Fail> {
         if let Some(known) = self.summary.get() {
             return Ok(known);
         }

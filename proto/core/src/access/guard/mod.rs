@@ -18,6 +18,8 @@ mod lift;
 mod links;
 mod locate;
 mod locks;
+mod move_records;
+mod move_search;
 mod moved;
 pub mod moved_tables;
 mod open_files;
@@ -25,7 +27,6 @@ mod paths;
 mod place;
 mod products;
 mod reads;
-mod removed_dirs;
 mod requests;
 mod results;
 mod runs;
@@ -72,12 +73,11 @@ pub use ledger::{
 pub use lift::LiftAsk;
 pub use locate::{DirLookup, Junction, Junctions, VisiblePath};
 pub use locks::LockRights;
-pub use moved::MovedSearch;
+pub use move_search::{MovePage, MoveSearch};
 pub use open_files::check_open_file;
 pub use paths::{attachments, byte_quota, is_ledger, path_of};
 pub use products::{COPY_XATTR_PREFIX, Product, UnreadProduct};
 pub use reads::ReadFacts;
-pub use removed_dirs::dropped_tables;
 pub(crate) use requests::check_write_back;
 pub use requests::target_of;
 pub use results::{StoredResult, holds_artifacts, result_of};
@@ -136,14 +136,15 @@ pub struct Judge<'a> {
     memory: Option<&'a PlaceMemory>,
     index: OnceCell<Arc<Index>>,
     summary: OnceCell<(SpaceId, RestrictionSummary)>,
+    has_moves: OnceCell<bool>,
     /// The names of the strict policies.
     strict: &'a [String],
     /// The client knows nothing of strict policies.
     is_old_client: bool,
     /// The directories that the request moves away from the paths that govern them.
     moved: Vec<Bound>,
-    /// The request is about a live file that may have a name outside its recorded parent.
-    is_linked_elsewhere: bool,
+    /// The request is about a live file whose policies may come from outside its recorded parent.
+    is_governed_apart: bool,
     /// For the audit trail.
     pub notes: Vec<Note>,
     /// The caller opens a file that it may not read, so the answer must have no extents.
@@ -185,10 +186,11 @@ impl<'a> Judge<'a> {
             memory: None,
             index: OnceCell::new(),
             summary: OnceCell::new(),
+            has_moves: OnceCell::new(),
             strict: &[],
             is_old_client: false,
             moved: Vec::new(),
-            is_linked_elsewhere: false,
+            is_governed_apart: false,
             notes: Vec::new(),
             withhold_data: false,
         }
@@ -252,7 +254,7 @@ impl<'a> Judge<'a> {
     /// An inode that the caller's ids reach by some path.
     fn reach(&mut self, epoch: Option<Epoch>, ino: Ino) -> Result<Place, Fail> {
         let place = self.place(epoch, ino)?;
-        self.is_linked_elsewhere = epoch.is_none() && !matches!(place.links, Links::InParent);
+        self.is_governed_apart = epoch.is_none() && (place.is_moved_file() || !matches!(place.links, Links::InParent));
         if place.is_reachable(self.subject.cred) { Ok(place) } else { Err(self.deny(&place, Right::Read, "")) }
     }
 
@@ -264,7 +266,7 @@ impl<'a> Judge<'a> {
         objects: fn(Decision<'_>) -> bool,
     ) -> Option<&'p str> {
         let Subject { user, rules, tenant, now, gateway, .. } = self.subject;
-        let decide = |policy: &str| match place.policies.contains(policy) {
+        let decide = |policy: &str| match place.attached().any(|name| name == policy) {
             true => rules.decide(policy, tenant, user, right, now),
             false => self.decide_inherited(policy),
         };
@@ -315,8 +317,9 @@ impl<'a> Judge<'a> {
     fn require_search(&mut self, place: &Place) -> Result<(), Fail> {
         self.check_caller(place)?;
 
-        // An inherited policy leaves writing to file permissions.
-        let may_write = place.inherited().next().is_none() || may_use(self.subject.cred, place.inode(), WRITE);
+        // A policy that decides only reading leaves writing to file permissions.
+        let is_attached_only = place.moved.is_empty() && place.inherited().next().is_none();
+        let may_write = is_attached_only || may_use(self.subject.cred, place.inode(), WRITE);
         let either = self.allows_strictly(place, Right::Read) || may_write && self.allows_strictly(place, Right::Write);
         if either || governs(self.subject.user, self.subject.tenant) {
             return Ok(());

@@ -1,76 +1,207 @@
-//! A directory that has moved under a policy since a snapshot has that policy in the snapshot too. A clone of the
-//! snapshot, and so a rollback, has it in its former place, and needs a binding to keep it closed.
+//! Applies the records of [moves](crate::namespace::moves). Like inherited policies, they decide only reading.
 
-use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::paths::{names_to, text};
-use super::{Judge, Subject, seen, split};
-use crate::access::principal::Principal;
-use crate::entry::Cred;
-use crate::governance::{Right, Rules};
-use crate::ids::{Epoch, Ino, TenantId, VolumeId};
-use crate::namespace::bindings::Bound;
+use super::place::Place;
+use super::{Judge, seen, split};
+use crate::governance::Right;
+use crate::governance::hints::Birth;
+use crate::ids::{Epoch, Ino, VolumeId};
+use crate::keys;
+use crate::name::Name;
 use crate::namespace::fail::Fail;
-use crate::namespace::inode::{Dirent, Kind};
-use crate::namespace::labels::Guard;
-use crate::namespace::{records, snapshot};
+use crate::namespace::inode::Kind;
+use crate::namespace::moves::{MoveRecord, MoveSummary, insert};
+use crate::namespace::records::{self, damaged};
+use crate::namespace::restrictions::Restriction;
 use crate::refusal::Refusal;
-use crate::view::{View, ViewError};
+use crate::view::ViewError;
 
-/// A search through the entries that have changed since a snapshot.
-pub struct MovedSearch {
-    volume: VolumeId,
-    epoch: Epoch,
-    cursor: Bytes,
-    /// By directory and policy.
-    found: BTreeMap<(Ino, String), Bound>,
+/// The records that one page of [`Judge::moved_below`] reads.
+const PAGE_RECORDS: usize = 512;
+/// A last place with more directories on its ways to the root is under all attachments.
+const MAX_TRACED: usize = 4096;
+
+/// Where the policies of a place come from. Both lists are sorted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct PolicySources {
+    /// By [`crate::namespace::bindings::Bound::attachment`].
+    pub(super) attachments: Vec<u64>,
+    /// Directories that have inherited policies.
+    pub(super) restricted: Vec<Birth>,
 }
 
-impl MovedSearch {
-    /// Begins a search.
-    pub fn new(volume: VolumeId, epoch: Epoch) -> MovedSearch {
-        MovedSearch { volume, epoch, cursor: Bytes::new(), found: BTreeMap::new() }
+impl PolicySources {
+    pub(super) fn is_empty(&self) -> bool {
+        self.attachments.is_empty() && self.restricted.is_empty()
     }
 
-    /// Reads one page, and returns whether there are more.
+    pub(super) fn add(&mut self, other: &PolicySources) {
+        other.attachments.iter().for_each(|id| insert(&mut self.attachments, *id));
+        other.restricted.iter().for_each(|dir| insert(&mut self.restricted, *dir));
+    }
+
+    pub(super) fn is_within(&self, other: &PolicySources) -> bool {
+        self.attachments.iter().all(|id| other.attachments.contains(id))
+            && self.restricted.iter().all(|dir| other.restricted.contains(dir))
+    }
+}
+
+impl Judge<'_> {
+    /// A page of the inodes below these directories that the caller may read, and that have further policies because
+    /// they have moved elsewhere. The cursor is empty at the start and at the end.
     ///
     /// # Errors
-    /// The store failed. The inner error: the volume or the snapshot is gone.
-    pub fn step(&mut self, view: &dyn View) -> Result<Result<bool, Refusal>, ViewError> {
-        let Some((_, guard)) = Guard::of_volume(view, self.volume)? else { return Ok(Ok(false)) };
-        let (user, cred, rules) = (Principal::default(), Cred::root(), Rules::default());
-        let nobody = Subject { user: &user, cred: &cred, rules: &rules, tenant: TenantId(0), now: 0, gateway: false };
-        split(self.read_page(&Judge::new(view, self.volume, &guard, nobody)))
+    /// The store failed.
+    pub fn moved_below(
+        &self,
+        epoch: Option<Epoch>,
+        tops: &[Ino],
+        cursor: &Bytes,
+    ) -> Result<Result<(Vec<Ino>, Bytes), Refusal>, ViewError> {
+        split(self.search_records(epoch, tops, cursor))
     }
 
-    /// The bindings that a clone needs, each with its path.
-    pub fn finish(self) -> Vec<(String, Bound)> {
-        self.found.into_values().map(|bound| (text(&bound.path), bound)).collect()
-    }
+    fn search_records(&self, epoch: Option<Epoch>, tops: &[Ino], cursor: &Bytes) -> Result<(Vec<Ino>, Bytes), Fail> {
+        let all = keys::all_moves(self.space()?);
+        let start = if all.contains(cursor) { cursor.clone() } else { all.start };
 
-    fn read_page(&mut self, judge: &Judge<'_>) -> Result<bool, Fail> {
-        let (volume, epoch) = (self.volume, Some(self.epoch));
-        let then = seen(judge.view, volume, epoch)?;
-        let now = seen(judge.view, volume, None)?;
+        let mut inodes: Vec<Birth> = Vec::new();
+        let mut next = Bytes::new();
+        records::scan(self.view, start..all.end, |key, _| {
+            if inodes.len() == PAGE_RECORDS {
+                next = Bytes::copy_from_slice(key);
+                return Ok(ControlFlow::Break(()));
+            }
+            inodes.push(keys::move_parts(key).map_err(|err| damaged(key, &err))?);
+            Ok(ControlFlow::Continue(()))
+        })?;
 
-        let (changed, next) = snapshot::changed_entries(judge.view, volume, self.epoch, &self.cursor)?;
-        for key in changed {
-            let Some(Dirent::Inode { ino, kind: Kind::Directory }) = records::get_born(&then, &key)? else { continue };
-            // One that is gone has had its policies bound to it.
-            if records::inode_if(&now, volume, ino)?.is_none_or(|today| today.nlink == 0) {
+        let layers = seen(self.view, self.volume, epoch)?;
+        let mut found = Vec::new();
+        for Birth { ino, time } in inodes {
+            if records::inode_if(&layers, self.volume, ino)?.is_none_or(|inode| inode.nlink == 0 || inode.btime != time)
+            {
                 continue;
             }
 
-            let (with_today, alone) = (judge.place(epoch, ino)?, judge.place_in(volume, epoch, ino)?);
-            for policy in with_today.deciding(Right::Read).difference(&alone.deciding(Right::Read)) {
-                let (path, dir) = (names_to(&then, volume, ino)?, Some((ino, alone.inode().btime)));
-                self.found.insert((ino, policy.to_string()), Bound { policy: policy.to_string(), path, dir });
+            let place = self.place(epoch, ino)?;
+            let is_below = place.chains().into_iter().flat_map(|chain| &chain[1..]).any(|(dir, _)| tops.contains(dir));
+            if is_below && place.has_moved && self.allows(&place, Right::Read) {
+                found.push(ino);
+            }
+        }
+        Ok((found, next))
+    }
+
+    /// Whether an inode of the space has a record.
+    pub(super) fn has_moves(&self) -> Result<bool, Fail> {
+        if let Some(known) = self.has_moves.get() {
+            return Ok(*known);
+        }
+        let (space, restrictions) = self.summary()?;
+        let has_records = restrictions.position > 0 && MoveSummary::of(self.view, *space)?.has_records;
+        Ok(*self.has_moves.get_or_init(|| has_records))
+    }
+
+    /// Those of an inode, in whichever volumes they hold.
+    pub(super) fn moves_of(&self, inode: Birth) -> Result<Vec<MoveRecord>, Fail> {
+        if !self.has_moves()? {
+            return Ok(Vec::new());
+        }
+        Ok(MoveRecord::of(self.view, self.space()?, inode)?)
+    }
+
+    /// Adds the policies that the inodes of a place's chain have got by moving in another state of the space.
+    pub(super) fn add_moves(&self, place: &mut Place, volume: VolumeId) -> Result<(), Fail> {
+        for depth in (0..place.chain.len()).rev() {
+            let (ino, inode) = &place.chain[depth];
+            let birth = Birth { ino: *ino, time: inode.btime };
+
+            for record in self.moves_of(birth)? {
+                let is_own_state = record.volume == volume && place.target.epoch.is_none();
+                if !is_own_state && record.reaches(self.view, volume)? {
+                    let gained = self.add_sources(place, volume, birth.ino, &self.trace(volume, record)?)?;
+                    place.has_moved |= gained && depth == 0;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// What governs the last place of a record today. A directory on the way may have moved in several volumes.
+    fn trace(&self, volume: VolumeId, record: MoveRecord) -> Result<PolicySources, Fail> {
+        let index = self.index()?;
+        let mut found = PolicySources { attachments: record.attachments, restricted: Vec::new() };
+        let mut positions = Vec::new();
+
+        // Each is a list of entries, from the inode's upwards.
+        let mut ways: Vec<Vec<(Birth, Name)>> = record.places.into_iter().map(|place| vec![place]).collect();
+        let mut traced = 0;
+        while let Some(way) = ways.pop() {
+            traced += 1;
+            if traced > MAX_TRACED {
+                positions.extend(0..index.list.len());
+                break;
+            }
+
+            let dir = way[way.len() - 1].0;
+            let is_on_it =
+                |at: &&usize| dir.ino == Ino::ROOT || index.list[**at].bound.dir == Some((dir.ino, dir.time));
+            positions.extend(index.positions_on(dir.ino).iter().filter(is_on_it));
+            if dir.ino == Ino::ROOT {
+                positions.extend(index.along(way.iter().rev().map(|(_, name)| name)));
+                continue;
+            }
+
+            if Restriction::of(self.view, self.space()?, dir)?.in_force().next().is_some() {
+                insert(&mut found.restricted, dir);
+            }
+            for above in self.moves_of(dir)? {
+                if !above.reaches(self.view, volume)? {
+                    continue;
+                }
+                above.attachments.iter().for_each(|id| insert(&mut found.attachments, *id));
+                // Two volumes may nest the same directories in opposite ways.
+                let onward = above.places.into_iter().filter(|(parent, _)| way.iter().all(|(seen, _)| seen != parent));
+                ways.extend(onward.map(|place| [&way[..], &[place]].concat()));
             }
         }
 
-        self.cursor = next;
-        Ok(!self.cursor.is_empty())
+        for at in positions.into_iter().filter(|at| index.list[*at].holds_in(volume)) {
+            insert(&mut found.attachments, index.attachments[at]);
+        }
+        Ok(found)
+    }
+
+    /// Returns whether the place lacked any of those that are still in force.
+    fn add_sources(&self, place: &mut Place, volume: VolumeId, ino: Ino, all: &PolicySources) -> Result<bool, Fail> {
+        let mut gained = PolicySources::default();
+
+        let index = self.index()?;
+        for id in all.attachments.iter().filter(|id| !place.sources.attachments.contains(id)) {
+            if let Some(binding) = index.of_attachment(*id).find(|binding| binding.holds_in(volume)) {
+                place.moved.push((ino, binding.bound.policy.clone()));
+                gained.attachments.push(*id);
+            }
+        }
+
+        for dir in all.restricted.iter().filter(|dir| !place.sources.restricted.contains(dir)) {
+            let inherited = Restriction::of(self.view, self.space()?, *dir)?.inherited;
+            place.restrictions.push((ino, Restriction::inheriting(inherited)));
+            gained.restricted.push(*dir);
+        }
+
+        place.sources.add(&gained);
+        Ok(!gained.is_empty())
+    }
+}
+
+impl Place {
+    /// Whether it is a file that a lease on its directory must not cover.
+    pub(super) fn is_moved_file(&self) -> bool {
+        self.has_moved && self.inode().kind != Kind::Directory
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-use super::edit::is_needed;
+use super::edit::{closes_copies, is_needed};
 use super::place::{descend, locate};
 use super::{Judge, Subject, Target, seen, split};
 use crate::access::EXECUTE;
@@ -111,7 +111,11 @@ pub fn attachments(
             let query = match locate(&layers, volume, &bound)? {
                 Some((ino, _)) => Query::Getattr { ino },
                 // An edit removes it once the directory is reclaimed.
-                None if !is_needed(view, &with_origins, &bound)? => continue,
+                None if !is_needed(view, &with_origins, &bound)?
+                    && !closes_copies(view, judge.space()?, judge.bindings()?, &bound)? =>
+                {
+                    continue;
+                }
                 None => Query::Access { ino: descend(&layers, volume, Ino::ROOT, &bound.path)?.0, mask: EXECUTE },
             };
             if governs(subject.user, subject.tenant) || judge.query(&query)?.is_ok() {

@@ -5,10 +5,12 @@ use std::ops::ControlFlow;
 
 use super::index::{BindingCache, Index};
 use super::links::Links;
+use super::moved::PolicySources;
 use super::{Judge, Target, seen};
 use crate::access::{EXECUTE, teams, verdict};
 use crate::entry::Cred;
 use crate::governance::Right;
+use crate::governance::hints::Birth;
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::keys;
 use crate::name::Name;
@@ -16,8 +18,8 @@ use crate::namespace::bindings::{Binding, Bound};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, Inode, Kind};
 use crate::namespace::labels::ancestry;
-use crate::namespace::records;
 use crate::namespace::restrictions::Restriction;
+use crate::namespace::{moves, records};
 use crate::view::{View, ViewError};
 
 /// A lookup costs about as much as scanning this many entries.
@@ -38,6 +40,12 @@ pub(super) struct Place {
     pub(super) ways: Vec<usize>,
     /// Those of the directories of `chain`.
     pub(super) restrictions: Vec<(Ino, Restriction)>,
+    /// The policies under which inodes of `chain` have moved in another state of the space.
+    pub(super) moved: Vec<(Ino, String)>,
+    /// Such a move gives the inode itself a policy that its directory lacks.
+    pub(super) has_moved: bool,
+    /// Where all these policies come from.
+    pub(super) sources: PolicySources,
     pub(super) links: Links,
 }
 
@@ -50,6 +58,9 @@ impl Place {
             above: Policies::new(),
             ways: Vec::new(),
             restrictions: Vec::new(),
+            moved: Vec::new(),
+            has_moved: false,
+            sources: PolicySources::default(),
             links: Links::InParent,
         }
     }
@@ -58,6 +69,9 @@ impl Place {
     pub(super) fn absorb(&mut self, other: Place) {
         self.policies.extend(other.policies);
         self.above.extend(other.above);
+        self.moved.extend(other.moved);
+        self.has_moved |= other.has_moved;
+        self.sources.add(&other.sources);
         for each in other.restrictions {
             if !self.restrictions.contains(&each) {
                 self.restrictions.push(each);
@@ -89,13 +103,17 @@ impl Place {
         self.restrictions.iter().flat_map(|(_, each)| each.in_force()).map(|each| each.policy.as_str())
     }
 
+    /// The policies that are attached here, or where an inode of `chain` has moved.
+    pub(super) fn attached(&self) -> impl Iterator<Item = &str> {
+        self.policies.iter().chain(self.moved.iter().map(|(_, policy)| policy)).map(String::as_str)
+    }
+
     /// The policies that decide a right.
     pub(super) fn deciding(&self, right: Right) -> BTreeSet<&str> {
-        let mut all: BTreeSet<&str> = self.policies.iter().map(String::as_str).collect();
-        if right == Right::Read {
-            all.extend(self.inherited());
+        match right {
+            Right::Read => self.attached().chain(self.inherited()).collect(),
+            Right::Write => self.policies.iter().map(String::as_str).collect(),
         }
-        all
     }
 
     pub(super) fn is_erased(&self) -> bool {
@@ -141,8 +159,14 @@ impl Judge<'_> {
         let mut survivors = BTreeSet::new();
         for chain in place.chains() {
             for (at, then) in chain {
-                if records::inode_if(&now, self.volume, *at)?.is_some_and(|is| is.nlink > 0 && is.btime == then.btime) {
+                let Some(is) = records::inode_if(&now, self.volume, *at)?.filter(|is| is.btime == then.btime) else {
+                    continue;
+                };
+                // An unlinked inode keeps its place until the leader has examined it.
+                if is.nlink > 0 || moves::is_queued(self.view, self.space()?, self.volume, *at)? {
                     survivors.insert(*at);
+                }
+                if is.nlink > 0 {
                     break;
                 }
             }
@@ -178,6 +202,24 @@ impl Judge<'_> {
         target: &Target,
         chain: Vec<(Ino, Inode)>,
     ) -> Result<Place, Fail> {
+        let mut place = self.place_unmoved(layers, volume, target, chain)?;
+        for (ino, inode) in &place.chain {
+            if place.restrictions.iter().any(|(dir, each)| dir == ino && each.in_force().next().is_some()) {
+                moves::insert(&mut place.sources.restricted, Birth { ino: *ino, time: inode.btime });
+            }
+        }
+
+        self.add_moves(&mut place, volume)?;
+        Ok(place)
+    }
+
+    fn place_unmoved(
+        &self,
+        layers: &dyn View,
+        volume: VolumeId,
+        target: &Target,
+        chain: Vec<(Ino, Inode)>,
+    ) -> Result<Place, Fail> {
         let Target { epoch, ino, .. } = *target;
         let mut restrictions = self.restrictions_of(&chain)?;
         restrictions.extend(self.of_version_file(layers, volume, &chain)?);
@@ -194,11 +236,12 @@ impl Judge<'_> {
         }
 
         let index = self.index()?;
-        let own = |at: &usize| Some(&index.list[*at]).filter(|binding| binding.holds_in(volume));
+        let is_own = |at: &usize| index.list[*at].holds_in(volume);
         // Runs of `index.paths`. There are several only for a file with several names, or below a removed directory.
         let mut ways: Vec<&[usize]> = vec![&index.paths];
         let mut policies = Policies::new();
         let mut above = Policies::new();
+        let mut sources = PolicySources::default();
         for (depth, (at, inode)) in chain.iter().rev().enumerate() {
             ways.retain(|run| !run.is_empty());
             if depth > 0 && !ways.is_empty() {
@@ -209,18 +252,22 @@ impl Judge<'_> {
             if *at == ino {
                 above.clone_from(&policies);
             }
+            let mut applying = index.positions_on(*at).to_vec();
+            applying.retain(|each| index.list[*each].bound.is_on(*at, inode));
             for run in &mut ways {
                 let (ending, longer) = run.split_at(run.partition_point(|way| index.path(*way).len() == depth));
-                policies.extend(ending.iter().filter_map(own).map(|binding| binding.bound.policy.clone()));
+                applying.extend(ending);
                 *run = longer;
             }
-            let on_it = index.on(*at).filter(|binding| binding.holds_in(volume) && binding.bound.is_on(*at, inode));
-            policies.extend(on_it.map(|binding| binding.bound.policy.clone()));
+            for each in applying.into_iter().filter(is_own) {
+                policies.insert(index.list[each].bound.policy.clone());
+                moves::insert(&mut sources.attachments, index.attachments[each]);
+            }
             policies.extend(self.guard.policies_on(*at, inode).iter().cloned());
         }
 
-        let ways = ways.into_iter().flatten().filter(|way| own(way).is_some()).copied().collect();
-        Ok(Place { policies, above, ways, restrictions, ..Place::ungoverned(target, chain) })
+        let ways = ways.into_iter().flatten().copied().filter(is_own).collect();
+        Ok(Place { policies, above, ways, restrictions, sources, ..Place::ungoverned(target, chain) })
     }
 
     /// The bound paths that lead through an entry of a directory, each with the rest of it after that entry.

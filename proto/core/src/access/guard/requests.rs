@@ -4,6 +4,7 @@ use super::place::{Place, descend};
 use super::{Judge, Note, Subject, Target, may_use, seen, split};
 use crate::access::{READ, WRITE};
 use crate::governance::Right::{self, Read, Write};
+use crate::governance::hints::Birth;
 use crate::ids::{ClientId, Epoch, Ino, VolumeId};
 use crate::name::Name;
 use crate::namespace::bindings::Bound;
@@ -27,13 +28,13 @@ impl<'a> Judge<'a> {
     }
 
     /// Notes each file whose contents are in the answer to an allowed query, and removes those that have policies
-    /// beyond their directory's. A file that is linked elsewhere gets no parent, whose lease would not end with its rights.
+    /// beyond their directory's. A file that is governed apart gets no parent, whose lease would not end with its rights.
     ///
     /// # Errors
     /// The store failed.
     pub fn screen_files(&mut self, query: &Query, answer: &mut Answer) -> Result<(), ViewError> {
         match (query, &mut *answer) {
-            (_, Answer::Attr(attr) | Answer::Map { attr, .. }) if self.is_linked_elsewhere => attr.parent = Ino(0),
+            (_, Answer::Attr(attr) | Answer::Map { attr, .. }) if self.is_governed_apart => attr.parent = Ino(0),
             (Query::Lookup { parent, .. }, Answer::Found(Found::Inode(attr)))
                 if attr.kind != Kind::Directory && attr.parent != *parent =>
             {
@@ -56,17 +57,20 @@ impl<'a> Judge<'a> {
             let is_on_the_way = !place.ways.is_empty() || self.place(None, *dir).is_ok_and(|now| !now.ways.is_empty());
             let may_differ = is_on_the_way || self.has_version_files(&place)?;
             for (attr, extents) in all {
-                let has_moved = epoch.is_some()
+                let is_elsewhere = epoch.is_some()
                     && records::inode_if(&now, self.volume, attr.ino)?.is_some_and(|file| file.parent != *dir);
+                let has_record = !self.moves_of(Birth::from(&attr))?.is_empty();
                 // A hard link from before the guard is governed and audited by its own names.
                 if attr.parent != *dir || attr.nlink > 1 {
                     continue;
                 }
-                if !(may_differ || has_moved)
-                    || self.place(epoch, attr.ino)?.deciding(Read).is_subset(&place.deciding(Read))
-                {
-                    files.push((attr, extents));
+                if may_differ || is_elsewhere || has_record {
+                    let own = self.place(epoch, attr.ino)?;
+                    if own.has_moved || !own.deciding(Read).is_subset(&place.deciding(Read)) {
+                        continue;
+                    }
                 }
+                files.push((attr, extents));
             }
             Ok(())
         };
@@ -178,6 +182,7 @@ impl<'a> Judge<'a> {
     fn stat(&mut self, epoch: Option<Epoch>, ino: Ino) -> Result<(), Fail> {
         let mut place = self.reach(epoch, ino)?;
         place.restrictions.retain(|(dir, _)| *dir != ino);
+        place.moved.retain(|(moved, _)| *moved != ino);
         self.require_search(&Place { policies: place.above.clone(), ..place })
     }
 

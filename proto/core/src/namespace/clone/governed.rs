@@ -67,7 +67,7 @@ impl GovernedClone {
         let record = codec::encode(&bindings);
         if bindings.list.len() > MAX_BINDINGS || record.len() > MAX_BYTES {
             // This kind of refusal makes the leader give the clone up.
-            let why = "too many tables or directories need a policy of their own in the clone";
+            let why = "too many tables need a policy of their own in the clone";
             return Err(Refusal::Invalid { why: why.into() }.into());
         }
         Ok((keys::bindings(space), record))

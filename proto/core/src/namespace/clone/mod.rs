@@ -23,11 +23,11 @@ pub use crate::deprecated::namespace_clone::*;
 use crate::ids::{Epoch, VolumeId};
 use crate::keys;
 use crate::limits::MAX_CLONE_DEPTH;
-use crate::namespace::bindings;
 use crate::namespace::fail::Fail;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
 use crate::namespace::snapshot::{self, Schedule};
+use crate::namespace::{bindings, moves};
 use crate::record::Head;
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
@@ -80,6 +80,7 @@ pub(crate) fn make(out: &mut Overlay<'_>, volume: VolumeId, from: &Origin) -> Re
     out.put(keys::head(volume), codec::encode(&head));
     out.put(keys::clone(holder, snapshot.epoch, volume), codec::encode(&true));
     bindings::inherit(out, head.space, from.volume, volume)?;
+    moves::inherit(out, head.space, from.volume, volume)?;
     if let Some(schedule) = records::get::<Schedule>(out, &keys::schedule(from.volume))? {
         out.put(keys::schedule(volume), codec::encode(&schedule));
     }

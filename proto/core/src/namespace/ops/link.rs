@@ -5,6 +5,7 @@ use crate::limits::MAX_LINKS;
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, Kind};
+use crate::namespace::moves;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
@@ -21,6 +22,8 @@ pub(super) fn link(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &Name) -> Resul
     }
     if inode.nlink == 0 {
         tx.end_orphan(ino, &inode);
+    } else {
+        moves::note_move(tx, &tx.attr(ino, &inode), None)?;
     }
     if inode.nlink >= MAX_LINKS {
         return Err(Refusal::TooManyLinks { ino }.into());

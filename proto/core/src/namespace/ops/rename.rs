@@ -5,6 +5,7 @@ use crate::ids::Ino;
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Attr, Dirent, Inode, Kind};
+use crate::namespace::moves;
 use crate::namespace::op::RenameMode;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::tx::{Tx, check_unsealed, exists, junction_busy};
@@ -73,6 +74,7 @@ pub(super) fn rename(
     }
     tx.add_name(new_parent, new_name, entry(ino, &inode))?;
     let attr = moved_to(tx, ino, inode, new_parent);
+    moves::note_move(tx, &attr, Some((parent, name)))?;
     if matches!(mode, RenameMode::Whiteout | RenameMode::WhiteoutNoReplace) {
         let (whiteout, inode) = tx.new_inode(parent, &source_dir, Kind::CharDevice, 0)?;
         tx.put_inode(whiteout, &inode);
@@ -81,7 +83,8 @@ pub(super) fn rename(
     let replaced = match replaced {
         Some((other, there)) if exchange => {
             tx.add_name(parent, name, entry(other, &there))?;
-            moved_to(tx, other, there, parent);
+            let attr = moved_to(tx, other, there, parent);
+            moves::note_move(tx, &attr, Some((new_parent, new_name)))?;
             None
         }
         Some((other, there)) => Some(Box::new(tx.drop_link(new_parent, new_name, other, there)?)),

@@ -12,6 +12,7 @@ use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
 use crate::namespace::inode::{Dirent, Extent, ExtentBody, Inode, Kind};
+use crate::namespace::moves;
 use crate::namespace::op::XattrMode;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
@@ -60,6 +61,9 @@ pub(super) fn switch(tx: &mut Tx<'_>, switch: &Switch) -> Result<Outcome, Fail> 
     };
     tx.add_name(*parent, name, Dirent::Inode { ino, kind: inode.kind })?;
     let mut attr = rename::moved_to(tx, ino, inode, *parent);
+    if let Source::Entry { parent, name } = source {
+        moves::note_move(tx, &attr, Some((*parent, name)))?;
+    }
     if let Source::Unnamed { metadata, .. } | Source::Inline { metadata, .. } = source
         && !metadata.xattrs.is_empty()
     {

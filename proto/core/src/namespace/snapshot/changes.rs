@@ -136,18 +136,6 @@ enum Phase {
     NamesSince = 3,
 }
 
-/// A page of the keys of the entries that have changed since a snapshot, and the next cursor, which is empty at the end.
-pub(crate) fn changed_entries(
-    view: &dyn View,
-    volume: VolumeId,
-    from: Epoch,
-    start: &Bytes,
-) -> Result<(Vec<Bytes>, Bytes), Fail> {
-    let (mut found, next) = changed_records(view, volume, from, None, false, start)?;
-    found.retain(|key| keys::is_dirent(key));
-    Ok((found, if next.first() == Some(&(Phase::Names as u8)) { next } else { Bytes::new() }))
-}
-
 /// The keys of entries and inodes with a change marker, and the next cursor. `may_move` means that the newer state may
 /// change between pages.
 fn changed_records(

@@ -26,7 +26,6 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-pub(crate) use self::changes::changed_entries;
 pub use self::changes::{ChangedInode, ChangedName, Changes, Target};
 pub(crate) use self::check::SnapshotCheck;
 pub use self::holds::{SnapshotHold, holds};

@@ -14,6 +14,7 @@ use crate::namespace::fail::Fail;
 use crate::namespace::fence;
 use crate::namespace::inode::{Extent, ExtentBody};
 use crate::namespace::lease;
+use crate::namespace::moves;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
 use crate::record::{ChunkRef, Head};
@@ -71,6 +72,7 @@ pub(crate) fn drop_volume(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Out
 
     // The restrictions go with the last volume of their space.
     let is_last = crate::machine::volume_list(out)?.iter().all(|(_, space)| *space != head.space);
+    moves::forget(out, head.space, volume, is_last)?;
     let restrictions = is_last.then(|| keys::all_restrictions(head.space));
     for bounds in keys::all_of_volume(volume).into_iter().chain([keys::dying_of(volume, Epoch(0))]).chain(restrictions)
     {

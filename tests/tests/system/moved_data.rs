@@ -1,0 +1,129 @@
+//! Data that has moved under a policy stays closed in the copies that have it in its former place.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+
+use weft_tests::{Cluster, Shell, wait_for};
+
+use crate::mirrors::trust;
+
+/// A snapshot `v@s` of `/v/open`, and a policy on `/v/secret` that does not admit the intern.
+fn prepare(admin: &Shell) {
+    admin.run(
+        "weft user add intern --uids '*' --out intern; weft volume create v; mkdir -p t/dir
+         for file in stayed file early dir/file; do echo rows >t/$file; done
+         weft put -q -r t /v/open; weft mkdir /v/secret; weft snapshot create v@s
+         weft policy create p --read r:admin --write r:admin; weft policy attach p /v/secret",
+    );
+}
+
+fn assert_closed(admin: &Shell, top: &str, files: &[&str]) {
+    admin.run(&format!("weft cat {top}/open/stayed --credential intern"));
+    for file in files {
+        let read = format!("weft cat {top}/open/{file}");
+        assert_eq!(admin.run(&read), "rows");
+        admin.fails(&format!("{read} --credential intern"), "permission denied");
+    }
+}
+
+fn is_denied(admin: &Shell, path: &str) -> bool {
+    !admin.command(&format!("weft cat {path} --credential intern")).output().unwrap().status.success()
+}
+
+#[test]
+fn moved_data_stays_closed_in_snapshots_clones_and_rollbacks_until_the_policy_is_detached() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    prepare(&admin);
+    admin.run(
+        "weft volume clone v@s before
+         weft mkdir /v/later; weft mv /v/open/early /v/later; weft policy attach p /v/later
+         weft mv /v/open/file /v/secret; weft mv /v/open/dir /v/secret; weft rm -r /v/secret /v/later
+         weft volume clone v@s after; weft snapshot rollback v@s",
+    );
+
+    for top in ["/before", "/after", "/v", "/v/.snapshot/s"] {
+        assert_closed(&admin, top, &["file", "early", "dir/file"]);
+    }
+    admin.fails("weft dataset publish weft:/v/open /plain", "the source is under policy p");
+    admin.run(
+        "weft policy set p --strict; echo weights >model
+         weft dataset publish weft:/v/open /data; weft model publish model /model --input /v/open",
+    );
+    assert!(is_denied(&admin, "/data/1/file") && is_denied(&admin, "/model/1/model"));
+
+    admin.run("weft policy detach p /v/secret; weft cat /v/open/{file,dir/file} --credential intern");
+    assert_closed(&admin, "/v", &["early"]);
+}
+
+#[test]
+fn a_restore_leaves_out_only_what_has_moved_under_a_policy() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    prepare(&admin);
+    admin.run("weft mv /v/open/file /v/secret; weft rm -r /v/open/{early,stayed,dir}");
+
+    admin.fails("weft restore /v/open", "it would leave policy p");
+    assert_eq!(admin.run("weft cat /v/open/{early,stayed,dir/file}"), "rows\nrows\nrows");
+    admin.fails("weft cat /v/open/file", "no such entry");
+}
+
+#[test]
+fn a_mirror_closes_what_has_moved_and_gone_between_two_transfers() {
+    let home = Cluster::start_secure(1);
+    let away = home.start_beside();
+    trust(&home, &away, "away", &away.nodes[0].addr);
+    trust(&away, &home, "home", &home.nodes[0].addr);
+    let home = home.shell();
+    let away = away.shell();
+    prepare(&home);
+
+    home.run("weft mv /v/open/file /v/secret; weft rm /v/secret/file");
+    away.run(
+        "weft user add intern --uids '*' --out intern; weft policy create p --read r:admin --write r:admin
+         weft mirror create --from home:v --to v --snapshots --every 1s --wait",
+    );
+    wait_for("the snapshot", || !is_denied(&away, "/v/.snapshot/s/open/stayed"));
+    wait_for("the denial", || is_denied(&away, "/v/.snapshot/s/open/file"));
+    assert_closed(&away, "/v/.snapshot/s", &["file"]);
+
+    // Only the other site still has a copy from before this move.
+    away.run("weft volume clone v@s c; weft volume flatten c");
+    home.run("weft mkdir /v/stage; weft mv /v/open/early /v/stage; weft snapshot delete v@s");
+    wait_for("the transfer", || !is_denied(&away, "/v/stage/early"));
+    home.run("weft mv /v/stage /v/secret");
+    wait_for("the denial in the clone", || is_denied(&away, "/c/open/early"));
+    assert_closed(&away, "/c", &["file", "early"]);
+}
+
+#[test]
+#[ignore = "system tier: needs a mount"]
+fn a_move_ends_the_cached_and_open_files_of_a_clone() {
+    let mut cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    prepare(&admin);
+    admin
+        .run("weft volume clone v@s c; weft policy set p --read 'r:admin | u:intern'; weft mv /v/open/early /v/secret");
+
+    let mount = cluster.mount_as(Some(&admin.directory.join("intern")));
+    let paths = ["early", "file", "dir/file"].map(|file| mount.path.join("c/open").join(file));
+    let open = paths.each_ref().map(|path| File::open(path).unwrap());
+    let read_all = || {
+        for (path, file) in paths.iter().zip(&open) {
+            fs::read(path).unwrap();
+            file.read_exact_at(&mut [0], 0).unwrap();
+        }
+    };
+    let assert_denied = |at: usize| {
+        wait_for("the denial", || fs::read(&paths[at]).is_err() && open[at].read_at(&mut [0], 0).is_err());
+    };
+
+    (0..20).for_each(|_| read_all());
+    admin.run("weft policy set p --read r:admin");
+    assert_denied(0);
+
+    admin.run("weft mv /v/open/file /v/secret; weft mv /v/open/dir /v/secret");
+    assert_denied(1);
+    assert_denied(2);
+    fs::read(mount.path.join("c/open/stayed")).unwrap();
+}
