@@ -12,6 +12,7 @@ use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use weft_core::time::Timestamp;
+use weft_proto::trust::Name;
 
 use crate::env::{Clock, Credential, VerifyError};
 use crate::fs::Fs;
@@ -43,6 +44,8 @@ struct Session {
     opened: Instant,
     /// The expiry of its certificate, which is no later than that of the key that opened it.
     until: i64,
+    /// The gateway's own certificate then. That is replaced after a rotation of the CA, and so must this one be.
+    opened_by: Option<Arc<Name>>,
 }
 
 impl Session {
@@ -51,9 +54,10 @@ impl Session {
     }
 
     /// Whether requests that begin with this key have as long to finish as on a new connection.
-    fn suits(&self, key: &KeyDetails) -> bool {
+    fn suits(&self, key: &KeyDetails, gateway: &Option<Arc<Name>>) -> bool {
+        let is_same_gateway = self.opened_by.as_ref().map(Arc::as_ptr) == gateway.as_ref().map(Arc::as_ptr);
         let needed = key.valid_until.map(|until| until.min(self.now_s() + SESSION_TTL.as_secs() as i64 / 2));
-        self.opened.elapsed() < SESSION_TTL && needed.is_none_or(|needed| needed <= self.until)
+        is_same_gateway && self.opened.elapsed() < SESSION_TTL && needed.is_none_or(|needed| needed <= self.until)
     }
 }
 
@@ -236,10 +240,12 @@ impl Identities {
         Box::pin(async move {
             let key = &details.key;
             let user = key.cred.principal.0;
+            let opened_by = self.own.client().shared.parts.dial.shown();
 
             let cached = || {
                 let mut sessions = self.sessions.lock();
-                let (session, used) = sessions.get_mut(&user).filter(|(session, _)| session.suits(details))?;
+                let (session, used) =
+                    sessions.get_mut(&user).filter(|(session, _)| session.suits(details, &opened_by))?;
                 *used = Instant::now();
                 Some(session.clone())
             };
@@ -256,7 +262,7 @@ impl Identities {
             let env = self.env_for(&credential).await?;
             let client = crate::connect::connect_as_process(self.pool.clone(), self.options.clone(), env).await?;
             self.own.client().shared.used_junctions.share_with(&client.shared.used_junctions);
-            let session = Arc::new(Session { client, opened: Instant::now(), until: credential.until });
+            let session = Arc::new(Session { client, opened: Instant::now(), until: credential.until, opened_by });
 
             let mut sessions = self.sessions.lock();
             sessions

@@ -67,9 +67,8 @@ fn warn_if_expiring(file: &CredentialFile) {
 
 /// Connects to the cluster that the command line or the environment names.
 pub(crate) async fn connect(args: &ConnectArgs) -> Result<Client, Failure> {
-    // A sign-in is short enough for a command to outlast it.
-    let is_login = |file: &CredentialFile| file.is_from_sign_in() || Login::of(file.path()).is_some();
-    let credential_file = credential(args)?.map(|file| if is_login(&file) { file.reloading() } else { file });
+    // A command may outlast a sign-in, or a rotation of the CA. A pipe cannot be read again.
+    let credential_file = credential(args)?.map(|file| if file.path().is_file() { file.reloading() } else { file });
     credential_file.iter().for_each(warn_if_expiring);
     connect_by(connector(args, options(args), credential_file)).await
 }

@@ -218,10 +218,14 @@ def test_a_gateway_and_a_login_follow_a_new_ca(issuer, binding, tmp_path):
     (tmp_path / "token").write_text(issuer.token())
     job = {"PATH": os.environ["PATH"], "HOME": str(tmp_path)}
 
-    command = ["weft", "gateway", "--credential", credential, "--ui", ":0"]
+    command = ["weft", "gateway", "--credential", credential, "--s3", ":0", "--ui", ":0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
-            weft("login", process.stdout.readline().split()[-1], "--token-file", tmp_path / "token", env=job)
+            urls = {name: process.stdout.readline().split()[-1] for name in ("s3", "ui")}
+            weft("login", urls["ui"], "--token-file", tmp_path / "token", env=job)
+            key = assume(sts_client(urls), issuer.token())
+            s3 = client("s3", urls, aws_access_key_id=key["AccessKeyId"], aws_secret_access_key=key["SecretAccessKey"])
+            s3.head_object(Bucket="data", Key="file")
             first = credential.read_bytes()
             weft("cluster", "rotate", "--ca")
             weft("user", "renew", "admin", "--out", os.environ["WEFT_CREDENTIAL"], "--replace")
@@ -230,6 +234,8 @@ def test_a_gateway_and_a_login_follow_a_new_ca(issuer, binding, tmp_path):
             wait_for(lambda: succeeds("cluster", "rotate", "--drop"))
             wait_for(lambda: not succeeds("ls", "/", "--credential", tmp_path / "old"))
             wait_for(lambda: succeeds("cat", "/data/file", env=job))
+            weft("put", "-", "/data/later", input="more rows")
+            assert s3.get_object(Bucket="data", Key="later")["Body"].read() == b"more rows"
         finally:
             succeeds("logout", env=job)
             process.terminate()
