@@ -39,6 +39,7 @@ const CONCURRENCY: usize = 16;
 const MAX_NAMED: usize = 100;
 
 const IN_TOPIC: &str = "a topic is not overwritten: delete the topic, and restore it";
+const MOVED_AWAY: &str = "it would leave a policy under which it has moved, and attaching that would close the directory that is here now: restore it with --to";
 const OUTLYING_TABLE: &str = "the table of this name was outside its namespace then, and stays as it is: copy its rows from the snapshot, or roll back";
 const CLOSED_TABLE: &str = "this table was outside its namespace then, and would be open to people whom that keeps out: restore it into the namespace with --to, and register it";
 
@@ -335,7 +336,10 @@ impl Job<'_> {
             let mut after = None;
             loop {
                 let page = self.then.readdir(&self.fs.cred, dir.source.ino, after, MAX_READDIR, true).await;
-                let page = page.map_err(at(&dir.path))?;
+                let page = match page.map_err(at(&dir.path)) {
+                    Ok(page) => page,
+                    Err(error) => break self.pass_over(error)?,
+                };
                 after = page.entries.last().map(|last| last.name.clone());
 
                 // Without the right to search the directory, a listing has only names.
@@ -395,16 +399,19 @@ impl Job<'_> {
                 self.refused.lock().push((original, CLOSED_TABLE));
                 Ok(None)
             }
-            Err(error) if error.reason() != Reason::Erased => Err(at(&item.path)(error)),
-            _ => match self.restore(item).await {
-                // A policy that only this entry has must not keep the others from coming back.
-                Err(error) if is_about_entry(&error) => {
-                    self.failed.lock().push(error);
-                    Ok(None)
-                }
-                restored => restored,
-            },
+            Err(error) if error.reason() != Reason::Erased => self.pass_over(at(&item.path)(error)).map(|()| None),
+            _ => self.restore(item).await.or_else(|error| self.pass_over(error).map(|()| None)),
         }
+    }
+
+    /// Keeps an error for the end if it concerns one entry, whose policy must not keep the others from coming back.
+    fn pass_over(&self, error: Error) -> Result<()> {
+        let is_refused = matches!(error.cause.refusal(), Some(Refusal::Invalid { .. } | Refusal::Denied));
+        if !is_refused || error.reason() != Reason::Other {
+            return Err(error);
+        }
+        self.failed.lock().push(error);
+        Ok(())
     }
 
     /// Restores one entry. Returns a directory that has yet to be filled.
@@ -440,6 +447,10 @@ impl Job<'_> {
         };
         match &existing {
             Some(Found::Inode(attr)) if is_dir && attr.kind == Kind::Directory => {
+                if self.is_in_place && attr.size > 0 && Box::pin(self.has_moved_away(&source, attr.ino)).await? {
+                    self.refused.lock().push((path, MOVED_AWAY));
+                    return Ok(None);
+                }
                 self.keep_policies(&source, attr.ino).await?;
                 return Ok(Some(Dir { source, place, ino: attr.ino, path, is_new: false, marks }));
             }
@@ -541,6 +552,19 @@ impl Job<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Whether a directory of the snapshot has moved under a policy that its successor lacks.
+    async fn has_moved_away(&self, source: &Attr, successor: Ino) -> crate::Result<bool> {
+        if source.ino == successor {
+            return Ok(false);
+        }
+        let lost = self.lost_policies(source.ino, successor).await?;
+        if lost.is_empty() {
+            return Ok(false);
+        }
+        let then = self.then.governing(&self.fs.cred, &[source.ino]).await?.pop().flatten().unwrap_or_default();
+        Ok(lost.iter().any(|policy| then.attached.contains(policy)))
     }
 
     async fn lost_policies(&self, source: Ino, copy: Ino) -> crate::Result<Vec<String>> {
@@ -690,10 +714,6 @@ fn refusal_of(mut refused: Vec<(PathBuf, &str)>) -> Option<Error> {
         }
     }
     Some(Error::new(first.as_path(), Refusal::Invalid { why: text + "All other files were restored" }))
-}
-
-fn is_about_entry(error: &Error) -> bool {
-    error.reason() == Reason::Other && matches!(error.cause.refusal(), Some(Refusal::Invalid { .. } | Refusal::Denied))
 }
 
 fn is_topic_settings(item: &Item) -> bool {
