@@ -17,6 +17,8 @@ use crate::locate::{Outage, Route, VolumePaths};
 
 /// A count may be dated this long after its first read.
 const COUNT_DELAY_MS: i64 = 2 * 60 * 1000;
+/// How the detail of a governed access begins.
+const UNDER_POLICY: &str = "under policy ";
 
 /// Matches one page of events.
 pub(super) struct Matcher<'a> {
@@ -30,6 +32,8 @@ pub(super) struct Matcher<'a> {
     is_inside: BTreeMap<InodeId, bool>,
     /// For the same inodes, the latest time at which a file may have left them.
     changed_ms: BTreeMap<InodeId, i64>,
+    /// Those of them that have no policy.
+    open: BTreeSet<InodeId>,
 }
 
 /// The evidence so far that a search misses readers.
@@ -63,7 +67,16 @@ impl<'a> Matcher<'a> {
                 nested.extend(map.volume(*id).map(|volume| volume.space));
             }
         }
-        Matcher { subject, map, volumes, doubts, nested, is_inside: BTreeMap::new(), changed_ms: BTreeMap::new() }
+        Matcher {
+            subject,
+            map,
+            volumes,
+            doubts,
+            nested,
+            is_inside: BTreeMap::new(),
+            changed_ms: BTreeMap::new(),
+            open: BTreeSet::new(),
+        }
     }
 
     /// Looks up where the inodes that were read outside the subject are now.
@@ -90,6 +103,7 @@ impl<'a> Matcher<'a> {
             if let Some(attr) = inspection.ancestry.first() {
                 let id = InodeId::from(attr);
                 self.is_inside.insert(id, chain.contains(&dir));
+                self.open.extend(inspection.policies.is_empty().then_some(id));
                 self.changed_ms.insert(id, if attr.flags().has(Flags::SEALED) { 0 } else { attr.ctime.millis() });
             } else {
                 self.doubts.warnings.insert(warnings::NOT_GOVERNOR);
@@ -123,7 +137,9 @@ impl<'a> Matcher<'a> {
 
         if event.action == action::READ {
             let warning = match anchor {
-                Some(anchor) => doubt_in_space(event, anchor).or_else(|| self.doubt_of_count(event, anchor)),
+                Some(anchor) => doubt_in_space(event, anchor)
+                    .or_else(|| self.doubt_of_count(event, anchor))
+                    .or_else(|| self.doubt_of_copy(event, anchor)),
                 None => self.may_have_held(volume).then_some(warnings::DETACHED),
             };
             self.doubts.warnings.extend(warning);
@@ -139,6 +155,22 @@ impl<'a> Matcher<'a> {
 
         let changed_ms = inodes_of(event).pop().and_then(|dir| self.changed_ms.get(&dir).copied());
         changed_ms.is_none_or(|time| time >= event.time_ms - COUNT_DELAY_MS).then_some(warnings::COUNTED)
+    }
+
+    /// A deleted file whose copy has a policy that its directories lack has moved under that, perhaps to the subject.
+    fn doubt_of_copy(&self, event: &Event, anchor: &Anchor) -> Option<&'static str> {
+        let is_copy = event.volume != anchor.volume || event.path.starts_with("/.snapshot/");
+        if !is_copy
+            || !event.detail.starts_with(UNDER_POLICY)
+            || self.subject.missing > 0
+            || !anchor.is_plain_directory()
+        {
+            return None;
+        }
+
+        let inodes = inodes_of(event);
+        let survivor = inodes.iter().rev().find(|id| self.is_inside.contains_key(id));
+        (survivor != inodes.last() && survivor.is_none_or(|dir| self.open.contains(dir))).then_some(warnings::DELETED)
     }
 
     /// Translates an event's path to present names, from the deepest inode that it shares with the subject's.

@@ -16,6 +16,8 @@ pub(super) const NOT_GOVERNOR: &str =
     "only a governor's search finds the earlier reads of data that was moved into this directory";
 pub(super) const COUNTED: &str = "some reads elsewhere in this volume are only counted: if single files were moved \
     into this directory, search their former directories too";
+pub(super) const DELETED: &str = "some deleted files were read under a policy in snapshots or clones, and may have \
+    been moved here before their deletion: search the whole volume";
 pub(super) const STANDBYS: &str =
     "reads at a standby or a fenced site are recorded only there: search each of those too";
 pub(super) const DEFERRED: &str =
