@@ -57,6 +57,21 @@ fn moved_data_stays_closed_in_snapshots_clones_and_rollbacks_until_the_policy_is
 }
 
 #[test]
+fn an_audit_warns_of_the_readers_of_a_moved_file_that_is_gone() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    prepare(&admin);
+    let audit = || admin.run("weft audit --path /v/secret 2>&1");
+
+    admin.run("weft mv /v/open/file /v/secret; weft cat /v/.snapshot/s/open/file");
+    wait_for("the read", || audit().contains("/v/.snapshot/s/open/file"));
+    assert!(!audit().contains("some deleted files"));
+
+    admin.run("weft rm /v/secret/file");
+    assert!(audit().contains("some deleted files were read under a policy"), "{}", audit());
+}
+
+#[test]
 fn a_restore_leaves_out_only_what_has_moved_under_a_policy() {
     let cluster = Cluster::start_secure(1);
     let admin = cluster.shell();
@@ -66,6 +81,24 @@ fn a_restore_leaves_out_only_what_has_moved_under_a_policy() {
     admin.fails("weft restore /v/open", "it would leave policy p");
     assert_eq!(admin.run("weft cat /v/open/{early,stayed,dir/file}"), "rows\nrows\nrows");
     admin.fails("weft cat /v/open/file", "no such entry");
+
+    admin.run("weft snapshot create v@t; weft mv /v/open/dir /v/secret; weft rm /v/open/stayed");
+    admin.fails("weft restore /v/open --credential intern", "/v/open/dir");
+    admin.run("weft cat /v/open/stayed; weft mkdir -p /v/open/dir; echo new | weft put -q - /v/open/dir/new");
+    admin.fails("weft restore /v/open", "would close the directory that is here now");
+    admin.run("weft cat /v/open/dir/new --credential intern");
+}
+
+#[test]
+fn moving_an_input_under_a_strict_policy_closes_its_results() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    prepare(&admin);
+    admin.run(
+        "weft policy set p --strict; echo weights >model; weft model publish model /model --input /v/open/dir
+         weft cat /model/1/model --credential intern; weft mv /v/open/dir /v/secret",
+    );
+    wait_for("the search", || is_denied(&admin, "/model/1/model"));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use weft_core::level::FeatureLevel;
 use weft_core::mirror::DestinationState;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::restrictions::{RestrictionCursor, inherited_late};
-use weft_core::namespace::moves::{MoveRecord, MoveStep};
+use weft_core::namespace::moves::{MoveRecord, MoveStep, returned};
 use weft_core::namespace::restrictions::{MAX_BATCH, space_of};
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
@@ -61,7 +61,7 @@ impl Replicator {
                 late.extend(self.group.read_local(|view| inherited_late(view, volume, batch))?);
             }
             self.mirrors.mark_uncovered(&self.group, &late).await?;
-            self.take_moves(&moves).await?;
+            self.take_moves(moves).await?;
 
             if next != after {
                 self.group.propose(None, Command::Step(Step::NoteRestrictions { volume, cursor: next })).await?;
@@ -74,9 +74,12 @@ impl Replicator {
         }
     }
 
-    async fn take_moves(&self, all: &[(Birth, MoveRecord)]) -> Result<(), Refusal> {
+    async fn take_moves(&self, mut all: Vec<(Birth, MoveRecord)>) -> Result<(), Refusal> {
         let volume = self.volume;
         let Some(space) = self.group.read_local(|view| space_of(view, volume))? else { return Ok(()) };
+
+        let site = self.mirrors.groups.map().get().site;
+        all.extend(self.group.read_local(|view| returned(view, site, space, &all))?);
 
         for batch in all.chunks(MAX_BATCH) {
             let step = Box::new(MoveStep::Record(batch.to_vec()));

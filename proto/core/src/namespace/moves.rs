@@ -407,22 +407,43 @@ pub fn for_mirror(
     volume: VolumeId,
     inodes: impl IntoIterator<Item = Birth>,
 ) -> Result<Result<Vec<(Birth, MoveRecord)>, Refusal>, ViewError> {
-    let foreign = |id: VolumeId| match id.0 & FOREIGN {
-        0 => VolumeId(FOREIGN | xxh3_64(&codec::encode(&(site, id)))),
-        _ => id,
-    };
-
     let find = || {
         let space = records::head(view, volume)?.space;
         let mut found = Vec::new();
         for inode in inodes {
             for record in MoveRecord::of(view, space, inode)? {
                 if record.reaches(view, volume)? {
-                    found.push((inode, MoveRecord { volume: foreign(record.volume), is_main: true, ..record }));
+                    found.push((inode, MoveRecord { volume: foreign(site, record.volume), is_main: true, ..record }));
                 }
             }
         }
         Ok(found)
     };
     split(find())
+}
+
+/// The records of the cluster `site` that these continue, which a mirror has received after a failover and a reversal.
+pub fn returned(
+    view: &dyn View,
+    site: SiteId,
+    space: SpaceId,
+    received: &[(Birth, MoveRecord)],
+) -> Result<Vec<(Birth, MoveRecord)>, ViewError> {
+    let mut found = Vec::new();
+    for (inode, new) in received {
+        for own in MoveRecord::of(view, space, *inode)? {
+            if own.volume != new.volume && foreign(site, own.volume) == new.volume && own.version < new.version {
+                found.push((*inode, MoveRecord { volume: own.volume, is_main: own.is_main, ..new.clone() }));
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// How other sites name a volume of the cluster `site`.
+fn foreign(site: SiteId, volume: VolumeId) -> VolumeId {
+    match volume.0 & FOREIGN {
+        0 => VolumeId(FOREIGN | xxh3_64(&codec::encode(&(site, volume)))),
+        _ => volume,
+    }
 }

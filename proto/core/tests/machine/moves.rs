@@ -9,7 +9,7 @@ use weft_core::access::principal::Principal;
 use weft_core::entry::{Command, Cred};
 use weft_core::governance::hints::Birth;
 use weft_core::governance::{Policy, Rules};
-use weft_core::ids::{Epoch, Ino, SlotId, TenantId, VolumeId};
+use weft_core::ids::{Epoch, Ino, SiteId, SlotId, TenantId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::machine;
 use weft_core::namespace::inode::Kind;
@@ -472,6 +472,28 @@ fn a_record_of_a_replaced_volume_follows_the_file_in_its_successor() {
     world.attach(secret);
     world.follow();
     assert!(world.is_open((clone, None), file));
+}
+
+#[test]
+fn a_record_that_comes_back_from_another_site_replaces_the_original() {
+    let site = SiteId(7);
+    let sent = |scene: &Scene| {
+        let file = Birth::from(&scene.world.group.attr(scene.file));
+        moves::for_mirror(&scene.world.group.records, site, VOLUME, [file]).unwrap().unwrap()
+    };
+    let [mut home, mut away] = [(); 2].map(|()| Scene::new(World::new()));
+    for scene in [&mut home, &mut away] {
+        scene.hide_in(VOLUME);
+        scene.world.follow();
+    }
+    assert_eq!(moves::returned(&home.world.group.records, site, SPACE, &sent(&away)).unwrap(), []);
+
+    away.world.rules.policies[0].audit_only = true;
+    assert!(away.world.rename_in(VOLUME, away.secret, "file", away.open, "file"));
+    away.world.follow();
+    let returned = moves::returned(&home.world.group.records, site, SPACE, &sent(&away)).unwrap();
+    home.world.step(Step::FollowMoves { volume: VOLUME, step: Box::new(MoveStep::Record(returned)) });
+    assert_eq!(sent(&home), sent(&away));
 }
 
 #[test]

@@ -73,7 +73,15 @@ impl Judge<'_> {
     /// # Errors
     /// The store failed.
     pub fn entering(&self, op: &Op) -> Result<Vec<(Ino, String)>, ViewError> {
-        self.gains(op, &|place| self.strict_of(place))
+        self.gains(op, true, &|place| self.strict_of(place))
+    }
+
+    /// As [`Judge::entering`], for all that are not directories.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn files_entering(&self, op: &Op) -> Result<Vec<(Ino, String)>, ViewError> {
+        self.gains(op, false, &|place| self.strict_of(place))
     }
 
     /// The directories that a mutation moves under a further policy of any kind.
@@ -82,22 +90,22 @@ impl Judge<'_> {
     /// The store failed.
     pub fn entering_any(&self, op: &Op) -> Result<Vec<Ino>, ViewError> {
         let all = |place: &Place| place.deciding(Right::Read).into_iter().map(String::from).collect();
-        let mut dirs: Vec<Ino> = self.gains(op, &all)?.into_iter().map(|(dir, _)| dir).collect();
+        let mut dirs: Vec<Ino> = self.gains(op, true, &all)?.into_iter().map(|(dir, _)| dir).collect();
         dirs.dedup();
         Ok(dirs)
     }
 
-    fn gains(&self, op: &Op, policies_of: PoliciesOf<'_>) -> Result<Vec<(Ino, String)>, ViewError> {
+    fn gains(&self, op: &Op, of_dirs: bool, policies_of: PoliciesOf<'_>) -> Result<Vec<(Ino, String)>, ViewError> {
         let mut moves = Vec::new();
         if let Op::Rename { parent, name, new_parent, new_name, mode } = op {
-            moves.push(self.gained(policies_of, *parent, name, *new_parent, new_name));
+            moves.push(self.gained(of_dirs, policies_of, *parent, name, *new_parent, new_name));
             if *mode == RenameMode::Exchange {
-                moves.push(self.gained(policies_of, *new_parent, new_name, *parent, name));
+                moves.push(self.gained(of_dirs, policies_of, *new_parent, new_name, *parent, name));
             }
         }
         for switch in op.switches() {
             if let Source::Entry { parent, name } = &switch.source {
-                moves.push(self.gained(policies_of, *parent, name, switch.parent, &switch.name));
+                moves.push(self.gained(of_dirs, policies_of, *parent, name, switch.parent, &switch.name));
             }
         }
 
@@ -111,19 +119,21 @@ impl Judge<'_> {
 
     fn gained(
         &self,
+        of_dirs: bool,
         policies_of: PoliciesOf<'_>,
         parent: Ino,
         name: &Name,
         new_parent: Ino,
         new_name: &Name,
     ) -> Result<Vec<(Ino, String)>, Fail> {
-        let Some((dir, Kind::Directory)) = self.lookup(parent, name)? else { return Ok(Vec::new()) };
-        let before = policies_of(&self.place(None, dir)?);
+        let found = self.lookup(parent, name)?.filter(|(_, kind)| (*kind == Kind::Directory) == of_dirs);
+        let Some((ino, _)) = found else { return Ok(Vec::new()) };
+        let before = policies_of(&self.place(None, ino)?);
 
         let to = self.place(None, new_parent)?;
         let to = to.with(self.paths_through(&to, new_name)?.into_iter().map(|(bound, _)| bound.policy));
         let gained = policies_of(&to).into_iter().filter(|policy| !before.contains(policy));
-        Ok(gained.map(|policy| (dir, policy)).collect())
+        Ok(gained.map(|policy| (ino, policy)).collect())
     }
 
     fn strict_of(&self, place: &Place) -> Vec<String> {
