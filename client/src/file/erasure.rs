@@ -19,7 +19,10 @@ use super::File;
 use crate::error::{Error, Result};
 use crate::read_reports::ask_leader;
 
+/// The longest that reads outlast an erasure or a lost right.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The part of that which a change of the rules may take to reach the leader.
+const PROPAGATION: Duration = Duration::from_millis(750);
 /// Most files are closed sooner, and so cost no request.
 const LOCATE_DELAY: Duration = Duration::from_secs(1);
 /// For a check that a read can do without.
@@ -73,7 +76,7 @@ impl File {
         let max_age = CHECK_INTERVAL.saturating_sub(period);
         let check = async {
             if !self.volume().is_live() {
-                return self.check_erasure(max_age).await;
+                return self.check_erasure(max_age.saturating_sub(PROPAGATION)).await;
             }
             // An erasure or a lost right would have recalled the lease.
             if self.is_leased_since_check() {
@@ -118,7 +121,7 @@ impl File {
     }
 
     pub(super) async fn check_not_erased(&self) -> Result<()> {
-        self.check_erasure(CHECK_INTERVAL).await
+        self.check_erasure(CHECK_INTERVAL - PROPAGATION).await
     }
 
     async fn check_erasure(&self, max_age: Duration) -> Result<()> {
@@ -142,7 +145,8 @@ impl File {
     fn is_check_due(&self, max_age: Duration) -> bool {
         let is_unlinked = self.is_unlinked();
         let last = self.handle.erasure.lock();
-        last.erased.is_none() && (last.was_unlinked != is_unlinked || last.asked.elapsed() >= max_age)
+        let is_outdated = last.was_unlinked != is_unlinked || last.asked.elapsed() >= max_age;
+        last.erased.is_none() && (is_outdated || last.denial.is_some())
     }
 
     pub(super) fn is_sealed(&self) -> bool {

@@ -10,6 +10,7 @@
 
 mod audit;
 mod dirty;
+mod download;
 mod erasure;
 mod flush;
 mod kept;
@@ -48,6 +49,7 @@ use crate::error::{Error, Result};
 use crate::meta::Failed;
 use crate::session::{Session, is_session_end};
 use crate::volume::Volume;
+use download::Contents;
 use erasure::ErasureCheck;
 use map::Map;
 use plan::Planner;
@@ -77,6 +79,8 @@ struct Handle {
     /// Whether one has been. Later reads do not wait for their reports.
     is_audited: AtomicBool,
     erasure: Mutex<ErasureCheck>,
+    /// At the open, or at the last [`File::confirm_download`].
+    contents: Mutex<Option<Contents>>,
     /// Whether reads leave the atime as it is.
     keeps_atime: AtomicBool,
 }
@@ -222,6 +226,7 @@ impl File {
             Reported { failures: errors.failures, losses: errors.losses }
         };
         let page_losses = state.lock().errors.page_losses;
+        let contents = Mutex::new(state.cached_attr().as_ref().map(Contents::of));
         File {
             handle: Arc::new(Handle {
                 // An open file stays in its volume.
@@ -237,6 +242,7 @@ impl File {
                 is_audited: AtomicBool::new(false),
                 keeps_atime: AtomicBool::new(false),
                 erasure: Mutex::new(ErasureCheck::at_open()),
+                contents,
             }),
         }
     }

@@ -204,11 +204,15 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
             }
             Err(Failed { error, .. }) => {
                 tracing::debug!(volume = %leases.volume, %error, "could not renew leases");
+                let is_rejected = error.reason().rejects_credential();
+                if is_rejected {
+                    // A revoked user must not read on from the cache until the leases expire.
+                    leases.inner.lock().abandon_reads();
+                }
                 leases.inner.lock().expire(Instant::now());
                 leases.send_invalidations();
                 leases.wake_write_back.notify_one();
 
-                let is_rejected = error.reason().rejects_credential();
                 tokio::time::sleep(if is_rejected { REJECTED_POLL_INTERVAL } else { MIN_POLL_INTERVAL }).await;
             }
         }

@@ -112,6 +112,12 @@ pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str, hash: Opt
 
     let sent = if call.head.method == Method::HEAD { 0..0 } else { start..end };
     let pieces = read_ahead(sent.step_by(DOWNLOAD_PIECE_BYTES as usize).map(read), &SPARE_PIECES);
+    // A slow client takes a piece long after it was read.
+    let source = (file.handle().clone(), path.to_string());
+    let pieces = pieces.and_then(move |piece| {
+        let (file, path) = source.clone();
+        async move { file.confirm_download().await.map(|()| piece).map_err(|cause| fs::Error::new(path, cause)) }
+    });
     let body = start_download(for_caller(caller.clone(), path.into(), pieces.boxed())).await?;
 
     Ok(response.header(header::CONTENT_LENGTH, end - start).body(body).expect("the headers are valid"))

@@ -5,6 +5,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -173,6 +174,18 @@ def test_a_resumed_download_never_joins_two_versions(api, http, repo):
     for headers in plain, early:
         reply = http.head(url, headers=headers, follow_redirects=False)
         assert reply.status_code == 200 and "location" not in reply.headers
+
+
+def test_an_erasure_ends_a_download_that_the_gateway_has_read_ahead(api, http, repo):
+    put(api, repo, "file", LARGE)
+    url = hf_hub_url(repo, "file", endpoint=api.endpoint)
+    with http.stream("GET", url, headers={"Authorization": f"Bearer {api.token}"}, follow_redirects=True) as reply:
+        pieces = reply.iter_bytes(1 << 16)
+        next(pieces)
+        weft("model", "erase", f"/models/{repo}@1", "--reason", "a test")
+        time.sleep(5)
+        with pytest.raises(httpx2.TransportError):
+            list(pieces)
 
 
 def test_a_revision_is_an_alias_a_number_or_a_commit(api, repo):

@@ -173,7 +173,7 @@ pub(crate) async fn checksum_of(ranges: &[(File, Range<u64>)], algorithm: Algori
     Ok(hasher.finish())
 }
 
-/// A range of a file. Fails if a writer on a mount has truncated it meanwhile.
+/// A range of a file. Fails if a writer on a mount has truncated or overwritten it meanwhile.
 pub(crate) fn pieces(file: File, range: Range<u64>, audit: Audit) -> impl Stream<Item = Result<Bytes, Error>> + Send {
     let reads = stream::try_unfold((file, range, audit), async |(file, left, audit): (File, Range<u64>, Audit)| {
         let len = (left.end - left.start).min(PIECE_BYTES);
@@ -182,7 +182,11 @@ pub(crate) fn pieces(file: File, range: Range<u64>, audit: Audit) -> impl Stream
         }
 
         let parts = match audit {
-            Audit::Read => file.read_parts(left.start, len as usize).await?,
+            Audit::Read => {
+                let parts = file.read_parts(left.start, len as usize).await?;
+                file.confirm_download().await?;
+                parts
+            }
             Audit::OpenOnly => vec![file.read_metadata_at(left.start, len as usize).await?],
         };
         if parts.iter().map(|part| part.len() as u64).sum::<u64>() < len {

@@ -189,11 +189,12 @@ pub(crate) async fn raw(Extension(user): Extension<User>, Extension(fs): Extensi
         (CONTENT_LENGTH, size.to_string()),
     ];
 
-    // If the file shrinks, the listener finds the body too short.
-    let pieces = futures::stream::try_unfold((file, 0), move |(mut file, offset)| async move {
+    let pieces = futures::stream::try_unfold((file, path.clone(), 0), move |(mut file, path, offset)| async move {
         let piece = file.read_at(offset, PIECE_BYTES.min(size - offset) as usize).await?;
+        file.handle().confirm_download().await.map_err(|cause| fs::Error::new(&path, cause))?;
+
         let next = offset + piece.len() as u64;
-        Ok::<_, fs::Error>((next > offset).then_some((piece, (file, next))))
+        Ok::<_, fs::Error>((next > offset).then_some((piece, (file, path, next))))
     });
     let pieces = match user.caller {
         Some(caller) => for_caller(caller, path.clone(), pieces.boxed()),
