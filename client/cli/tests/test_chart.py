@@ -204,7 +204,7 @@ def test_a_first_node_without_its_disk_waits_for_the_cluster(release):
     assert others[1].probe("liveness")[0] == 200
 
     others[1].kill()
-    shutil.rmtree(first.dir)
+    replaced = first.dir.rename(release.dir / "replaced")
     first.start()
     wait_for("its first round", lambda: "waiting to join" in first.probe("readiness")[1])
     assert first.probe("liveness")[0] == 200 and not (first.dir / "data/data/identity").exists()
@@ -217,6 +217,35 @@ def test_a_first_node_without_its_disk_waits_for_the_cluster(release):
     others[1].kill()
     assert release.admin("weft cat /data/file | sha256sum").split()[0] == digest
     assert release.members() == expected_members(3)
+
+    # A disk that was replaced comes back. Its node is rejected, and is the first that clients ask.
+    others[1].start()
+    first.kill()
+    shutil.rmtree(first.dir)
+    replaced.rename(first.dir)
+    first.start()
+    wait_for("its rejection", lambda: "rejects this node" in first.probe("readiness")[1])
+    assert release.admin("weft cat /data/file | sha256sum").split()[0] == digest
+
+
+def test_a_node_on_an_older_copy_of_its_disk_is_ready_only_when_it_has_caught_up(release):
+    nodes = [node.start() for node in release.nodes[:3]]
+    release.wait_until_ready()
+    release.admin("weft volume create data --replication 2")
+    nodes[2].kill()
+    subprocess.run(["cp", "-a", nodes[2].dir, release.dir / "older"], check=True)
+    nodes[2].start()
+    release.wait_until_ready()
+    release.admin("mkdir files; for n in $(seq 12); do head -c 5000000 /dev/urandom > files/$n; done")
+    release.admin("weft put -q -r files /data/files")
+
+    nodes[2].kill()
+    shutil.rmtree(nodes[2].dir)
+    (release.dir / "older").rename(nodes[2].dir)
+    nodes[2].start()
+    release.wait_until_ready()
+    nodes[1].kill()
+    nodes[0].sh("weft cluster secret redeem /etc/weft/secrets/admin --timeout 2m; weft get -q -r /data/files copy")
 
 
 def test_the_gateway_the_backup_and_a_fourth_node_need_no_operator(release):

@@ -122,6 +122,16 @@ impl NodeState {
         let _ = self.generations.set(generations);
     }
 
+    /// Why the cluster rejects its heartbeats, if it does.
+    pub(super) fn rejection(&self) -> Option<Refusal> {
+        self.unwelcome.lock().clone()
+    }
+
+    /// Whether it has started from an older copy of its disk, and not caught up yet.
+    pub(super) fn is_reverted(&self) -> bool {
+        self.generations.get().is_some_and(|generations| generations.is_reverted())
+    }
+
     fn findings(&self) -> Option<pb::NodeFindings> {
         let mut found = findings::gather(self.groups.as_deref(), self.generations.get()?, &self.map.get());
         if let Some(groups) = &self.groups

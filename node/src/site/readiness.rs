@@ -24,7 +24,7 @@ const SAFE_VOTERS: usize = 3;
 const MAX_LAG: u64 = 2000;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The replicas of each node that has answered.
+/// The replicas of each node that has answered, unless it is reverted.
 type Reports = BTreeMap<NodeId, Vec<pb::GroupStatus>>;
 
 /// The HTTP pages of a running node.
@@ -47,7 +47,8 @@ impl Probes {
             let mut site = client(self.peers.node(node).ok()?);
             let request = pb::NodeStatusRequest { envelope: Some(Envelope::default().to_wire()) };
             let reply = tokio::time::timeout(REPORT_TIMEOUT, site.node_status(request)).await.ok()?.ok()?;
-            Some((node, reply.into_inner().groups))
+            let pb::NodeStatusReply { groups, findings, .. } = reply.into_inner();
+            findings.is_none_or(|found| !found.reverted).then_some((node, groups))
         };
         join_all(voters.into_iter().map(report)).await.into_iter().flatten().collect()
     }
@@ -65,6 +66,11 @@ impl Pages for Probes {
     fn readiness(&self) -> BoxFuture<'_, Result<String, String>> {
         Box::pin(async {
             self.health()?;
+            // The map still lists its replicas as complete.
+            if self.node.is_reverted() {
+                return Err("this node has started from an older copy of its disk, and is catching up".into());
+            }
+
             let map = self.node.map.get();
             check_own_chunks(&map, self.node.identity.replica())?;
 

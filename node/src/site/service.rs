@@ -212,6 +212,11 @@ impl SiteService {
     fn visible_map(&self, request: Request<pb::MapRequest>) -> Result<Arc<ClusterMap>, Status> {
         let who = auth::who(&request);
         parse_envelope(request.into_inner().envelope).map_err(|refusal| status::to_status(&refusal))?;
+        if let Some(refusal) = self.node_state.rejection().filter(|_| who.user().is_some()) {
+            let what = format!("its outdated cluster map: the cluster rejects it: {refusal}");
+            return Err(status::to_status(&Refusal::NotServed { what }));
+        }
+
         let mut map = self.map.get();
         if let Some(user) = who.user().filter(|user| user.principal.tenant.0 != 0) {
             let mut seen = ClusterMap::clone(&map);

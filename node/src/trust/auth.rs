@@ -7,10 +7,12 @@ use std::future::{Future, ready};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::future::Either;
 use http::uri::PathAndQuery;
 use http_body_util::Limited;
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Request, Status};
 use weft_core::access::door::{Need, need};
@@ -37,6 +39,8 @@ const MAX_UNAUTHENTICATED_BYTES: usize = 16 << 10;
 const RETRY_AFTER_MS: u32 = 100;
 /// The reply to users while a node that just started has not received the revocation list yet.
 const NOT_READY: Refusal = Refusal::Busy { retry_after_ms: 200 };
+/// How long after its start a node answers so. A node that is cut off must then send its users to the others.
+const START_GRACE: Duration = Duration::from_secs(3);
 /// The RPCs served even then: they report status and expose no user data.
 const STATUS_RPCS: [&str; 4] =
     ["/weft.v1.Cluster/GetMap", "/weft.v1.Site/Map", "/weft.v1.Site/NodeStatus", "/weft.v1.Site/Whoami"];
@@ -51,6 +55,7 @@ struct Authorizer {
     audit: Audit,
     users: Permits<PrincipalId>,
     unauthenticated: Permits<PrincipalId>,
+    started: Instant,
 }
 
 impl AuthLayer {
@@ -58,11 +63,19 @@ impl AuthLayer {
     pub fn new(key_store: Option<Arc<KeyStore>>, map: SharedMap, audit: Audit) -> AuthLayer {
         let users = Permits::new(usize::MAX, MAX_USER_REQUESTS);
         let unauthenticated = Permits::new(MAX_UNAUTHENTICATED_REQUESTS, MAX_UNAUTHENTICATED_REQUESTS);
-        AuthLayer(Arc::new(Authorizer { key_store, map, audit, users, unauthenticated }))
+        AuthLayer(Arc::new(Authorizer { key_store, map, audit, users, unauthenticated, started: Instant::now() }))
     }
 }
 
 impl Authorizer {
+    /// The reply to a user whose standing this node cannot learn.
+    fn not_ready(&self) -> Refusal {
+        if self.started.elapsed() < START_GRACE {
+            return NOT_READY;
+        }
+        Refusal::NotServed { what: "users: it has no contact with its cluster".into() }
+    }
+
     /// Whether the peer may make this call.
     fn authorize(&self, who: &Who, path: &str) -> Result<(), Refusal> {
         let Some(key_store) = &self.key_store else { return Ok(()) };
@@ -90,7 +103,7 @@ impl Authorizer {
                     let detail = format!("the credential of user {} was revoked", user.principal.name);
                     Err(Refusal::new(Reason::UserRevoked, detail))
                 }
-                Name::User(_) if !STATUS_RPCS.contains(&path) && key_store.news().version == 0 => Err(NOT_READY),
+                Name::User(_) if !STATUS_RPCS.contains(&path) && key_store.news().version == 0 => Err(self.not_ready()),
                 Name::User(user) if key_store.users.standing(name) == Standing::Unknown => {
                     let detail = format!(
                         "the cluster has no record of this credential of user {}, as after a restore from an older \
@@ -238,7 +251,7 @@ where
                 _ if service.authorizer.key_store_if_unsure(&peer.who).is_none() => {}
                 Who::Known(name) if is_refreshed => key_store.users.note_unknown(name),
                 _ if STATUS_RPCS.contains(&request.uri().path()) => {}
-                _ => return Ok(status::to_status(&NOT_READY).into_http()),
+                _ => return Ok(status::to_status(&service.authorizer.not_ready()).into_http()),
             }
             service.serve(peer, request).await
         }))
@@ -264,7 +277,7 @@ impl<S> AuthService<S> {
             Ok(None) => return Either::Left(self.inner.call(request)),
             Ok(Some(place)) => place,
             Err(refusal) => {
-                if refusal != NOT_READY {
+                if refusal != NOT_READY && !matches!(refusal, Refusal::NotServed { .. }) {
                     self.authorizer.audit.denied(&peer.who, peer.from, request.uri().path(), &refusal);
                 }
                 return Either::Right(Box::pin(ready(Ok(status::to_status(&refusal).into_http()))));
