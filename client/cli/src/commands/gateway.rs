@@ -12,7 +12,7 @@ use weft_kafka::{Tls, Tuning};
 use weft_listener::{Certificate, Limits};
 use weft_oidc::jobs::JobVerifier;
 
-use super::gateway_credential::{keep_renewed, own_cred};
+use super::gateway_credential::{cleaning_cred, keep_renewed, own_cred};
 use super::sso;
 use crate::args::{self, ConnectArgs, GatewayArgs, TlsArgs};
 use crate::connect::{self, close, connect_with};
@@ -190,7 +190,7 @@ async fn start_api(
     let connect = async || connect_with(options.connect.clone(), connector.credential.as_ref()).await;
 
     let fs = Fs::new(connect().await?, cred.clone());
-    let own = Fs::new(connect().await?, cred.clone());
+    let own = Fs::new(connect().await?, cleaning_cred(fs.client(), cred));
     own.client().act_as_gateway();
     Ok(Service { address, listener, server: Api { options, fs, own } })
 }
@@ -218,7 +218,7 @@ async fn start_s3(
     Ok(Service {
         address,
         listener,
-        server: S3 { options, limits: limits(args), own: Fs::new(own, fs.cred().clone()) },
+        server: S3 { options, limits: limits(args), own: Fs::new(own, cleaning_cred(fs.client(), fs.cred())) },
     })
 }
 

@@ -22,6 +22,13 @@ pub(super) fn own_cred(client: &Client) -> Cred {
     }
 }
 
+/// For removing other users' expired uploads: root's if the credential lists them, whichever user runs the process.
+pub(super) fn cleaning_cred(client: &Client, own: &Cred) -> Cred {
+    let root = Cred { umask: own.umask, ..Cred::root() };
+    let may_be_root = client.is_authenticated() && client.effective_cred(&root).is_ok_and(|cred| cred.uid == 0);
+    if may_be_root { root } else { own.clone() }
+}
+
 /// Replaces the file before its credential expires. The gateway's connections reload it.
 pub(super) async fn keep_renewed(client: &Client, file: Option<&CredentialFile>) -> Infallible {
     let mut warned = None;

@@ -181,6 +181,9 @@ pub fn check_cluster(fs: &Fs) -> BoxFuture<'_, Result<(), String>> {
         let ask = async { fs.client().volume(weft_client::site::ROOT_VOLUME).await?.statfs(fs.cred()).await };
         match timeout(HEALTH_TIMEOUT, ask).await {
             Ok(Ok(_)) => Ok(()),
+            Ok(Err(error)) if error.reason().rejects_credential() => {
+                Err("the cluster rejects the gateway's credential: restart it with a new one".into())
+            }
             _ => Err("the cluster does not answer".into()),
         }
     })

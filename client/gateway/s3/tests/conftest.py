@@ -22,8 +22,9 @@ def new_key(*args, **options):
 
 
 class Gateway:
-    def __init__(self, *args):
-        self.process = subprocess.Popen(["weft", "gateway", "--s3", ":0", *args], stdout=subprocess.PIPE, text=True)
+    def __init__(self, *args, prefix=()):
+        command = [*prefix, "weft", "gateway", "--s3", ":0", *args]
+        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         self.url = self.process.stdout.readline().split()[-1]
 
     def client(self, key, verify=None, **config):

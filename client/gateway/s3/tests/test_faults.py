@@ -25,6 +25,22 @@ def until(condition):
         time.sleep(0.05)
 
 
+@pytest.mark.parametrize("mode", ["wb", "r+b", "ab"])
+def test_a_download_has_one_state_of_a_file_or_fails(s3, bucket, mounted, mode):
+    old = b"o" * (48 << 20)
+    s3.put_object(Bucket=bucket, Key="checkpoint", Body=old)
+    body = s3.get_object(Bucket=bucket, Key="checkpoint")["Body"]
+    start = body.read(1 << 20)
+    with open(mounted / "checkpoint", mode) as file:
+        file.write(b"n" * len(old))
+
+    if mode == "ab":
+        assert start + body.read() == old
+    else:
+        with pytest.raises((botocore.exceptions.ResponseStreamingError, botocore.exceptions.IncompleteReadError)):
+            body.read()
+
+
 def test_a_link_and_a_conditional_put_have_one_winner(s3, bucket, mounted):
     (mounted / "source").write_bytes(b"link")
     rng, winners = random.Random(1), []
@@ -108,6 +124,15 @@ def test_a_killed_gateway_leaves_nothing_behind(s3, key):
     with Gateway("--upload-expiry", "1s"):
         until(lambda: not any(Path(os.environ["A"], "killed/.weft-uploads").iterdir()))
     until(lambda: json.loads(weft("volume", "info", "killed", "--json"))["used"]["bytes"] == 0)
+
+
+def test_a_gateway_of_any_local_user_expires_the_uploads_in_a_closed_bucket(s3):
+    weft("volume", "create", "closed")
+    s3.create_multipart_upload(Bucket="closed", Key="abandoned")
+    bucket = Path(os.environ["A"], "closed")
+    bucket.chmod(0o700)
+    with Gateway("--upload-expiry", "1s", prefix=["unshare", "--map-user=1234", "--map-group=1234"]):
+        until(lambda: not any((bucket / ".weft-uploads").iterdir()))
 
 
 @pytest.mark.parametrize("end", ["complete", "abort", "expire", "remove"])

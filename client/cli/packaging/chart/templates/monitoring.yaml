@@ -5,14 +5,14 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ $name }}
-  labels: {{ merge (include "weft.labels" . | fromYaml) .Values.monitoring.labels | toJson }}
+  labels: {{ merge (include "weft.labels" . | fromYaml) (.Values.monitoring.labels | default dict) | toJson }}
 spec: {{- $rules | nindent 2 }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ $name }}
-  labels: {{ merge (include "weft.labels" . | fromYaml) .Values.monitoring.labels | toJson }}
+  labels: {{ merge (include "weft.labels" . | fromYaml) (.Values.monitoring.labels | default dict) | toJson }}
 spec:
   jobLabel: app.kubernetes.io/instance
   selector:
