@@ -128,11 +128,13 @@ impl CredentialFile {
         (self.load)(&self.path)
     }
 
-    /// Whether the file is now of a new user with the same name, as after that was revoked and added again.
+    /// Whether the file is now of a new user with the same name, as after that was revoked and added again, or after
+    /// the cluster was restored.
     pub fn has_successor(&self) -> bool {
         let later = self.read_again().ok().and_then(|later| holder(&later));
         holder(&self.credential).zip(later).is_some_and(|(first, later)| {
-            first.principal.name == later.principal.name && first.principal.id != later.principal.id
+            first.principal.name == later.principal.name
+                && (first.site, first.principal.id) != (later.site, later.principal.id)
         })
     }
 

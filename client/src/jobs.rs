@@ -89,6 +89,14 @@ impl Client {
         Ok((parse_user(user)?, Certificate::from_wire(certificate)))
     }
 
+    /// For a gateway: records in the audit trail that it has refused a token.
+    ///
+    /// # Errors
+    /// The caller is no gateway.
+    pub async fn report_refused_job(&self, why: &str) -> Result<()> {
+        self.exchange(pb::JobToken { refusal: why.into(), ..Default::default() }).await.map(drop)
+    }
+
     async fn exchange(&self, token: pb::JobToken) -> Result<pb::KeysReply> {
         self.call_keys_of(FeatureLevel::REFERENCES, Cred::root(), keys_request::Ask::Exchange(token)).await
     }

@@ -6,6 +6,7 @@ import os
 import subprocess
 import threading
 import time
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -172,6 +173,22 @@ def test_a_wrong_token_is_refused(issuer, gateway, binding, tmp_path, changes, c
         login, env={"PATH": os.environ["PATH"], "HOME": str(tmp_path)}, capture_output=True, text=True
     )
     assert result.returncode == 1 and cause in result.stderr
+    assert "job-refused" in weft("audit")
+
+
+def test_a_url_that_a_job_has_presigned_works(issuer, gateway, binding):
+    key = assume(sts_client(gateway), issuer.token())
+    secrets = {"aws_secret_access_key": key["SecretAccessKey"], "aws_session_token": key["SessionToken"]}
+    s3 = client("s3", gateway, aws_access_key_id=key["AccessKeyId"], **secrets)
+    url = s3.generate_presigned_url("get_object", {"Bucket": "data", "Key": "file"})
+    assert "AWSAccessKeyId" in url and urllib.request.urlopen(url).read() == b"rows"
+
+
+def test_a_revoked_key_does_not_come_back(issuer, gateway, binding):
+    sts = sts_client(gateway)
+    revoked = assume(sts, issuer.token())["AccessKeyId"]
+    weft("key", "revoke", revoked)
+    assert assume(sts, issuer.token())["AccessKeyId"] != revoked
 
 
 def test_many_pods_share_keys_that_end_with_the_binding(issuer, gateway, binding):

@@ -15,6 +15,8 @@ use super::admin::{check_key, failed, invalid, issue_time, linear, user_to_wire}
 use crate::meta::Group;
 use crate::site::lead::{Act, ClusterLeader};
 
+const MAX_REFUSAL_CHARS: usize = 800;
+
 pub(super) async fn bind(
     leader: &ClusterLeader,
     group: &Group,
@@ -65,6 +67,12 @@ pub(super) async fn exchange(keys: &Keys<'_>, ask: pb::JobToken) -> Result<pb::K
     keys.group.level()?.require(FeatureLevel::REFERENCES)?;
     let gateway = keys.caller.as_ref().filter(|caller| caller.is_admin() || access_keys::is_gateway(caller));
     let gateway = gateway.ok_or_else(|| invalid("exchanging tokens needs a gateway with the role gateway, and TLS"))?;
+
+    if !ask.refusal.is_empty() {
+        let why: String = ask.refusal.chars().take(MAX_REFUSAL_CHARS).collect();
+        let act = Act::new("job refused", why).in_tenant(gateway.tenant);
+        return keys.leader.note(keys.group, gateway.id, act).await.map(|()| pb::KeysReply::default());
+    }
 
     let mut found = None;
     for audience in ask.audiences {

@@ -143,6 +143,10 @@ impl Probe {
                 {
                     Ok(client) => client,
                     Err(ConnectError::Rejected { source, .. }) => return Some(source.reason()),
+                    // A restored cluster has another CA.
+                    Err(ConnectError::Unreachable { source, .. }) if source.kind() == ErrorKind::PermissionDenied => {
+                        return Some(Reason::CredentialUnknown);
+                    }
                     Err(_) => return None,
                 }
             }

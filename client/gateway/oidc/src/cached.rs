@@ -43,6 +43,11 @@ impl<T> Cached<T> {
         Cached { url, last: Mutex::default(), good: Default::default() }
     }
 
+    /// However old it is.
+    pub(crate) fn last_good(&self) -> Option<Arc<T>> {
+        self.good.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(_, document)| document.clone())
+    }
+
     pub(crate) async fn get(&self, age: Age, fetch: impl Future<Output = Result<T>>) -> Result<Arc<T>> {
         let good = || self.good.lock().unwrap_or_else(PoisonError::into_inner);
         if let (Age::Usual, Some((fetched, document))) = (age, &*good())

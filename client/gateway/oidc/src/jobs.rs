@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use openidconnect::IssuerUrl;
 use openidconnect::core::CoreJsonWebKeySet;
@@ -30,6 +30,8 @@ const MAX_AUDIENCES: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(8);
 /// Anyone who reaches the gateway can cause a lookup in the cluster.
 const MAX_LOOKUPS: usize = 8;
+/// Anyone can also cause a refusal, and must not push other records out of the audit trail.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The settings of a [`JobVerifier`].
 #[derive(Clone, Debug, Default)]
@@ -49,6 +51,26 @@ pub struct JobVerifier {
     kubernetes: Option<Issuer>,
     public: Mutex<BTreeMap<String, Arc<Issuer>>>,
     lookups: Semaphore,
+    refusals: Mutex<Refusals>,
+}
+
+/// Samples refusals for the audit trail.
+#[derive(Default)]
+struct Refusals {
+    last_audited: Option<Instant>,
+    skipped: u64,
+}
+
+impl Refusals {
+    /// If this one is to be audited, returns how many were not since the last.
+    fn admit(&mut self, now: Instant) -> Option<u64> {
+        if self.last_audited.is_some_and(|last| now < last + AUDIT_INTERVAL) {
+            self.skipped += 1;
+            return None;
+        }
+        self.last_audited = Some(now);
+        Some(std::mem::take(&mut self.skipped))
+    }
 }
 
 /// A job whose token is valid and bound.
@@ -90,7 +112,13 @@ impl JobVerifier {
         let account =
             |(url, dir): &(String, PathBuf)| Issuer::new(url, Some(dir.join("ca.crt")), Some(dir.join("token")));
         let kubernetes = config.kubernetes.as_ref().map(account).transpose()?;
-        Ok(JobVerifier { config, kubernetes, public: Mutex::default(), lookups: Semaphore::new(MAX_LOOKUPS) })
+        Ok(JobVerifier {
+            config,
+            kubernetes,
+            public: Mutex::default(),
+            lookups: Semaphore::new(MAX_LOOKUPS),
+            refusals: Mutex::default(),
+        })
     }
 
     /// How long the key or the certificate for a token lasts.
@@ -104,7 +132,30 @@ impl JobVerifier {
     /// [`Error::Denied`] or [`Error::Token`] if it is not; [`Error::Unavailable`] if that is not known.
     pub async fn verify(&self, gateway: &Client, text: &str) -> Result<VerifiedJob> {
         let text = text.trim_start_matches('\u{feff}').trim();
-        let job = self.find_binding(gateway, parse(text)?).await?;
+        let claims = parse(text)?;
+        let subject = quoted(&claims.subject);
+
+        let verified = self.check(gateway, claims, text).await;
+        if let Err(error @ (Error::Denied(_) | Error::Token(_))) = &verified {
+            self.audit(gateway, &format!("a token for {subject:?}: {error}")).await;
+        }
+        verified
+    }
+
+    async fn audit(&self, gateway: &Client, refusal: &str) {
+        let admitted = self.refusals.lock().unwrap_or_else(PoisonError::into_inner).admit(Instant::now());
+        let why = match admitted {
+            None => return,
+            Some(0) => refusal.to_string(),
+            Some(count) => format!("after {count} that only the gateway's log has, {refusal}"),
+        };
+        if let Err(error) = gateway.report_refused_job(&why).await {
+            tracing::warn!(%error, "a refused token was not audited");
+        }
+    }
+
+    async fn check(&self, gateway: &Client, claims: JobClaims, text: &str) -> Result<VerifiedJob> {
+        let job = self.find_binding(gateway, claims).await?;
         let JobClaims { issuer, audiences, .. } = &job.claims;
 
         let check = |keys: &Keys| {
@@ -140,7 +191,7 @@ impl JobVerifier {
 
     async fn keys_of(&self, issuer: &str, age: Age) -> Result<Arc<Keys>> {
         let mut api_error = None;
-        if let Some(api) = &self.kubernetes {
+        if let Some(api) = self.kubernetes.as_ref().filter(|api| !self.is_elsewhere(api, issuer)) {
             match api.keys(Age::Usual).await {
                 Ok(keys) if keys.issuer.as_str() == issuer => return api.keys(age).await,
                 Ok(_) => {}
@@ -156,6 +207,15 @@ impl JobVerifier {
             name if name == issuer => Ok(keys),
             name => Err(Error::Token(format!("its issuer {issuer} calls itself {}", quoted(name)))),
         }
+    }
+
+    /// Whether earlier answers show that an issuer needs no API server, so that one which hangs does not delay it.
+    fn is_elsewhere(&self, api: &Issuer, issuer: &str) -> bool {
+        if let Some(keys) = api.keys.last_good() {
+            return keys.issuer.as_str() != issuer;
+        }
+        let known = self.public.lock().unwrap_or_else(PoisonError::into_inner);
+        known.get(issuer).is_some_and(|public| public.keys.last_good().is_some())
     }
 
     fn public_issuer(&self, url: &str) -> Result<Arc<Issuer>> {
@@ -248,6 +308,14 @@ mod tests {
         let pod = json!({ "iss": "i", "sub": "s", "aud": ["a", "b"], "kubernetes.io": { "pod": { "name": "p" } } });
         let claims = parse(&unsigned(&pod)).unwrap();
         assert_eq!((claims.audiences, claims.label.as_str()), (vec!["a".to_string(), "b".into()], "p"));
+    }
+
+    #[test]
+    fn a_flood_of_refusals_gives_one_record_a_minute_and_a_count() {
+        let mut refusals = Refusals::default();
+        let start = Instant::now();
+        let admitted = [0, 1, 59, 60, 61, 300].map(|s| refusals.admit(start + Duration::from_secs(s)));
+        assert_eq!(admitted, [Some(0), None, None, Some(2), None, Some(1)]);
     }
 
     proptest! {

@@ -158,6 +158,15 @@ pub(crate) fn add_query_headers(uri: &Uri, headers: &mut HeaderMap) {
     }
 }
 
+/// Version 2 of a presigned URL signs the token of a temporary key as a header.
+pub(crate) fn add_session_token(uri: &Uri, headers: &mut HeaderMap) {
+    const NAME: &str = "x-amz-security-token";
+    let token = parameters(uri).find(|(name, _)| name.eq_ignore_ascii_case(NAME));
+    if let Some(value) = token.and_then(|(_, value)| HeaderValue::from_bytes(value.as_bytes()).ok()) {
+        headers.insert(NAME, value);
+    }
+}
+
 fn without_signature(uri: &Uri) -> S3Result<Uri> {
     let is_kept = |pair: &&str| {
         let name = form_urlencoded::parse(pair.as_bytes()).next().unwrap_or_default().0;

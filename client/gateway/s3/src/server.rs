@@ -167,6 +167,7 @@ impl Server {
         if repair::is_presigned_v2(&parts.uri) {
             // As headers, they are covered by the signature.
             repair::add_query_headers(&parts.uri, &mut parts.headers);
+            repair::add_session_token(&parts.uri, &mut parts.headers);
         } else if let Some(date) = checks::amz_date(&parts.headers) {
             parts.headers.insert("x-amz-date", date);
         }

@@ -111,6 +111,7 @@ pub(super) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &KeyCommand)
         KeyCommand::Bind(binding) => job_bindings::bind(out, binding),
         KeyCommand::Unbind { id } => job_bindings::unbind(out, *id),
         KeyCommand::Revoke { id } => {
+            job_bindings::retire_key(out, *id)?;
             out.remove(keys::site_access_key(*id));
             key_terms::forget(out, *id)
         }

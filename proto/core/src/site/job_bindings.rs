@@ -43,7 +43,7 @@ pub struct JobBinding {
     pub identity: JobIdentity,
     /// The service user that it acts as.
     pub user: PrincipalId,
-    /// Random, so that the keys of a binding that was removed and made again have other ids.
+    /// Random, and changed when one of its keys is revoked, so that no id of a key comes back.
     pub nonce: u64,
 }
 
@@ -152,6 +152,16 @@ fn make_room(out: &mut Overlay<'_>) -> Result<(), Fail> {
 
 fn live_user(view: &dyn View, id: PrincipalId) -> Result<Option<User>, ViewError> {
     Ok(access_keys::user(view, id)?.filter(|user| !user.revoked))
+}
+
+/// If a binding gave this key, makes it give other ids from now on.
+pub(super) fn retire_key(out: &mut Overlay<'_>, key: u64) -> Result<(), ViewError> {
+    let Some(parent) = key_terms::of(out, key)?.parent else { return Ok(()) };
+    if let Some(binding) = by_id(out, parent)? {
+        let nonce = xxh3_64(&codec::encode(&(binding.nonce, key)));
+        out.put(keys::site_job_binding(parent), codec::encode(&JobBinding { nonce, ..binding }));
+    }
+    Ok(())
 }
 
 pub(super) fn unbind(out: &mut Overlay<'_>, id: u64) -> Result<(), Fail> {

@@ -77,7 +77,8 @@ pub(crate) async fn serve(to: &ConnectArgs, args: ServeArgs, json: bool) -> Resu
     serve::serve_with(&models, &path, listener, &options, settings, &report, stop).await.doing("serve")?;
 
     if is_replaced() {
-        return Err(Failure::new("the credential's user was revoked and added again").hint("restart the endpoint"));
+        return Err(Failure::new("the credential's user was revoked and added again, or its cluster was restored")
+            .hint("restart the endpoint"));
     }
     until_interrupted(close(models.fs().client())).await
 }
