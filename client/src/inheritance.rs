@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use weft_core::entry::Cred;
 pub use weft_core::governance::Governing;
+use weft_core::governance::hints::Birth;
 use weft_core::governance::{GovernAnswer, GovernAsk, VolumeAsk, governs};
 use weft_core::ids::Ino;
 pub use weft_core::namespace::restrictions::Inherited;
@@ -140,6 +141,50 @@ impl Volume {
         all.sort_unstable();
         all.dedup();
         Ok(all)
+    }
+
+    /// The paths of the directories that a policy closes because they have moved under it in another state of the
+    /// volume. For governors.
+    pub async fn moved_directories(&self, cred: &Cred, policy: &str) -> Result<Vec<String>> {
+        self.ask_names(cred, |cursor| VolumeAsk::MovedDirectories { policy: policy.into(), cursor }).await
+    }
+
+    /// The policies that an inode has only from such a move, of itself or of a directory above it.
+    pub async fn moved_policies(&self, cred: &Cred, ino: Ino) -> Result<Vec<String>> {
+        let epoch = Some(self.epoch()).filter(|epoch| epoch.0 != 0);
+        self.ask_names(cred, |_| VolumeAsk::MovedPolicies { epoch, ino }).await
+    }
+
+    async fn ask_names(&self, cred: &Cred, page: impl Fn(Bytes) -> VolumeAsk) -> Result<Vec<String>> {
+        let mut all = Vec::new();
+        let mut cursor = Bytes::new();
+        loop {
+            let (list, next) = match self.ask(cred, page(cursor)).await {
+                Ok(GovernAnswer::Names { list, next }) => (list, next),
+                Ok(_) => return Err(unexpected()),
+                Err(error) if is_too_new(&error) => return Ok(Vec::new()),
+                Err(error) => return Err(error),
+            };
+            all.extend(list);
+            if next.is_empty() {
+                return Ok(all);
+            }
+            cursor = next;
+        }
+    }
+
+    /// Takes a page from the start of these sorted inclusive ranges, and returns its inodes, each with every directory
+    /// that has it. For governors. Needs feature level 12.
+    pub async fn take_parents(&self, cred: &Cred, ranges: &mut Vec<(Ino, Ino)>) -> Result<Vec<(Birth, Ino)>> {
+        let asked = ranges.len().min(MAX_ASKED);
+        let answer = self.ask(cred, VolumeAsk::Parents(ranges[..asked].to_vec())).await?;
+        let GovernAnswer::Parents { list, next } = answer else { return Err(unexpected()) };
+
+        ranges.drain(..next.map_or(asked, |next| ranges.partition_point(|(_, last)| *last < next)));
+        if let (Some(next), Some((first, _))) = (next, ranges.first_mut()) {
+            *first = next;
+        }
+        Ok(list)
     }
 
     /// The readable inodes that one of up to 64 paths leads to, each with that path's position. A relative path may

@@ -75,6 +75,16 @@ pub(crate) async fn inodes(fs: &Fs, files: Vec<PathBuf>) -> Result<Vec<(Volume, 
     Ok(found)
 }
 
+/// As [`inodes`], without the directories above them, and without checks.
+pub(crate) async fn own_inodes(fs: &Fs, files: Vec<PathBuf>) -> Result<Vec<(VolumeId, Ino)>> {
+    let own_site = u64::from(fs.client().cluster_map().site.0);
+    let identify = move |file: PathBuf| {
+        let [site, volume, ino] = numbers(&identity_of(&file)?)?;
+        (site == own_site).then_some((VolumeId(volume), Ino(ino)))
+    };
+    blocking(move || Ok(files.into_iter().filter_map(identify).collect())).await
+}
+
 /// The Weft mount points of this machine. It blocks.
 pub(crate) fn points() -> Result<Vec<PathBuf>> {
     match std::fs::read(MOUNT_TABLE) {

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 use weft_core::access::guard::{self, BindingCache, Edit, ErasureFilter, Judge, Note, PlaceMemory, Subject, Target};
 use weft_core::access::principal::Principal;
@@ -63,8 +62,6 @@ pub(crate) struct Enforcer {
     pub(super) places: PlaceMemory,
     /// A request waits for the queue of moves.
     pub(super) moves_awaited: Notify,
-    /// Requests for searches that the system group has yet to take.
-    pub(super) unsent_searches: Mutex<Vec<Change>>,
     bindings: BindingCache,
     /// Stands for every caller of a plaintext cluster.
     anonymous: Principal,
@@ -112,7 +109,6 @@ impl Enforcer {
             snapshot_caches: SnapshotCaches::default(),
             places: PlaceMemory::default(),
             moves_awaited: Notify::new(),
-            unsent_searches: Mutex::default(),
             bindings: BindingCache::default(),
             anonymous,
         })

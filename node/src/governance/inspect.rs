@@ -122,6 +122,22 @@ impl Request<'_> {
                 let (list, next) = group.query(|view| self.judging(view, cred, find)).await??;
                 Ok(GovernAnswer::Inodes { list, next })
             }
+            VolumeAsk::MovedDirectories { policy, cursor } => {
+                let find = |judge: &mut Judge<'_>| judge.moved_directories(&policy, &cursor);
+                let (list, next) = group.query(|view| self.judging(view, cred, find)).await??;
+                Ok(GovernAnswer::Names { list, next })
+            }
+            VolumeAsk::MovedPolicies { epoch, ino } => {
+                let find = |judge: &mut Judge<'_>| judge.moved_policies(epoch, ino);
+                let list = group.read(|view| self.judging(view, cred, find)).await??;
+                Ok(GovernAnswer::Names { list, next: Bytes::new() })
+            }
+            VolumeAsk::Parents(ranges) => {
+                Refusal::check_size("the list of ranges", ranges.len() as u64, MAX_INSPECTED as u64)?;
+                let find = |judge: &mut Judge<'_>| judge.parents(&ranges);
+                let (list, next) = group.read(|view| self.judging(view, cred, find)).await??;
+                Ok(GovernAnswer::Parents { list, next })
+            }
             VolumeAsk::MatchPaths { paths, cursor } => {
                 let find = |judge: &mut Judge<'_>| judge.match_paths(&paths, &cursor);
                 let (list, next) = group.read(|view| self.judging(view, cred, find)).await??;

@@ -7,39 +7,24 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior};
-use weft_core::access::guard::MoveSearch;
-use weft_core::entry::{Command, Cred};
-use weft_core::governance::Change;
-use weft_core::ids::{GroupId, Ino, SpaceId, VolumeId};
+use weft_core::access::guard::{Arrival, MoveSearch};
+use weft_core::entry::Command;
+use weft_core::governance::{Change, GovernAnswer, GovernAsk};
+use weft_core::ids::{GroupId, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
-use weft_core::namespace::labels::Guard;
 use weft_core::namespace::moves::{self, MoveStep};
-use weft_core::namespace::op::Op;
 use weft_core::namespace::restrictions::space_of;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 
+use super::Enforcer;
 use super::leases::recall_within;
-use super::{Enforcer, Request};
 use crate::meta::{Group, Groups};
 
 /// Between looks at the queues. The moves of that time share their log entries.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Between looks for spaces that were never searched, as after a restore.
 const UNSEARCHED_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a rename waits for the system group to note a search for derived data.
-const SEARCH_REQUEST_WAIT: Duration = Duration::from_secs(1);
-
-/// Repeats the requests of [`Request::ask_for_searches`] that have failed.
-pub(super) async fn resend_searches(enforcer: &Enforcer) {
-    loop {
-        tokio::time::sleep(SEARCH_REQUEST_WAIT).await;
-        let Some(search) = enforcer.unsent_searches.lock().pop() else { continue };
-        if enforcer.reporter.change(search.clone()).await.is_err() {
-            enforcer.unsent_searches.lock().insert(0, search);
-        }
-    }
-}
 
 /// Each space has a search of its own, so that a large tree delays no other.
 pub(super) async fn run(enforcer: &Enforcer, groups: &Groups) {
@@ -125,6 +110,7 @@ async fn follow(enforcer: &Enforcer, group: &Arc<Group>, space: SpaceId) -> Resu
 
         loop {
             let page = group.query(|view| search.step(view)).await??;
+            Box::pin(ask_for_searches(enforcer, page.entered)).await?;
             for step in page.steps {
                 group.propose(None, Command::Step(step)).await?;
             }
@@ -142,36 +128,26 @@ async fn follow(enforcer: &Enforcer, group: &Arc<Group>, space: SpaceId) -> Resu
     }
 }
 
-impl Request<'_> {
-    /// The searches for derived data that a rename calls for, since it brings possible inputs under strict policies.
-    /// Jobs move each file that they write, so that search may wait.
-    pub(crate) fn searches_after(&self, group: &Group, cred: &Cred, op: &Op) -> Result<Vec<Change>, Refusal> {
-        if self.strict.is_empty() || !matches!(op, Op::Rename { .. }) {
-            return Ok(Vec::new());
-        }
-
-        group.read_local(|view| {
-            let Some((_, guard)) = Guard::of_volume(view, self.volume)? else { return Ok(Vec::new()) };
-            let judge = self.judge(view, &guard, cred);
-            let is_known = |(_, policy): &(Ino, String)| self.strict.contains(policy);
-
-            let of_dirs = judge.entering(op)?.into_iter().filter(is_known);
-            let of_files = judge.files_entering(op)?.into_iter().filter(is_known);
-            let urgent = of_dirs.map(|(_, policy)| Change::MarkUncovered { policy });
-            Ok(urgent.chain(of_files.map(|(_, policy)| Change::DeferSearch { policy })).collect())
-        })
+/// Asks for the searches for derived data. The moves stay in the queue until then, so no crash or outage loses one.
+async fn ask_for_searches(enforcer: &Enforcer, mut entered: BTreeMap<String, Arrival>) -> Result<(), Refusal> {
+    if entered.is_empty() {
+        return Ok(());
     }
 
-    /// The rename has happened, so it does not fail while the system group is down: the background task asks again.
-    pub(crate) async fn ask_for_searches(&self, searches: Vec<Change>) {
-        for search in searches {
-            let asked = tokio::time::timeout(SEARCH_REQUEST_WAIT, self.enforcer.reporter.change(search.clone())).await;
-            let mut unsent = self.enforcer.unsent_searches.lock();
-            if asked != Ok(Ok(())) && !unsent.contains(&search) {
-                unsent.push(search);
-            }
-        }
+    // A node that has just started may not know them.
+    let GovernAnswer::StrictPolicies(strict) = enforcer.reporter.ask(GovernAsk::StrictPolicies).await? else {
+        return Err(Refusal::NotServed { what: "the list of strict policies".into() });
+    };
+    entered.retain(|policy, _| strict.contains(policy));
+
+    for (policy, arrival) in entered {
+        let search = match arrival {
+            Arrival::Routine => Change::DeferSearch { policy },
+            _ => Change::MarkUncovered { policy },
+        };
+        enforcer.reporter.change(search).await?;
     }
+    Ok(())
 }
 
 impl Enforcer {

@@ -36,7 +36,6 @@ pub(crate) async fn run(enforcer: Arc<Enforcer>, groups: Arc<Groups>, mut stop: 
         () = Box::pin(super::resend::run(&enforcer, &groups)) => {}
         () = Box::pin(super::below::reconcile(&enforcer, &groups)) => {}
         () = Box::pin(super::moves::run(&enforcer, &groups)) => {}
-        () = Box::pin(super::moves::resend_searches(&enforcer)) => {}
         () = Box::pin(super::archive::run(&enforcer.reporter, &groups)) => {}
         () = Box::pin(super::holds::follow_purges(&enforcer, &groups)) => {}
     }

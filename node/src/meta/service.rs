@@ -269,7 +269,6 @@ impl MetaService {
         let mut notes = Vec::new();
         let mut events = Vec::new();
         let mut moved = Vec::new();
-        let mut searches = Vec::new();
         let mut is_guarded_batch = false;
         let mut removals = guard::Removals::default();
         let mut _turn = None;
@@ -297,7 +296,6 @@ impl MetaService {
             with_timeout(limit, Box::pin(request.screen_locks(&group, &caller.cred, &mut parsed.op))).await?;
             with_timeout(limit, Box::pin(request.keep_covered(&group, &caller.cred, &parsed.op))).await?;
             moved = request.moved_under_policies(&group, &caller.cred, &parsed.op)?;
-            searches = request.searches_after(&group, &caller.cred, &parsed.op)?;
             with_timeout(limit, Box::pin(request.admit_older_result(&group, &parsed.op))).await?;
             removals = request.removals(&group, &caller.cred, &parsed.op)?;
             events = request.change_events(&group, &caller.cred, &parsed.op);
@@ -373,9 +371,6 @@ impl MetaService {
                 }
                 for event in events {
                     request.record(event).await?;
-                }
-                if !searches.is_empty() {
-                    Box::pin(request.ask_for_searches(searches)).await;
                 }
                 if is_guarded_batch || !notes.is_empty() {
                     request.flush_accesses().await?;

@@ -45,6 +45,12 @@ fn moved_data_stays_closed_in_snapshots_clones_and_rollbacks_until_the_policy_is
     for top in ["/before", "/after", "/v", "/v/.snapshot/s"] {
         assert_closed(&admin, top, &["file", "early", "dir/file"]);
     }
+    let shown = admin.run("weft policy show p --json | jq -r '.moved_directories[]' | sort");
+    assert_eq!(shown, "/after/open/dir\n/before/open/dir\n/v/open/dir");
+    let explain = "weft access explain /after/open/dir/file --user intern";
+    assert!(admin.run(&format!("{explain} || true")).contains("a copy of what has moved under the policy"));
+    assert!(!admin.run(&format!("{explain} --write || true")).contains("policy p"));
+
     admin.fails("weft dataset publish weft:/v/open /plain", "the source is under policy p");
     admin.run(
         "weft policy set p --strict; echo weights >model
@@ -99,6 +105,28 @@ fn moving_an_input_under_a_strict_policy_closes_its_results() {
          weft cat /model/1/model --credential intern; weft mv /v/open/dir /v/secret",
     );
     wait_for("the search", || is_denied(&admin, "/model/1/model"));
+}
+
+#[test]
+fn moving_a_file_under_a_strict_policy_closes_all_that_was_made_from_it() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    prepare(&admin);
+    admin.run(
+        "weft policy set p --strict; echo weights >file; weft mkdir /v/later
+         weft dataset publish weft:/v/open/dir/file /single; weft dataset publish weft:/v/open /tree
+         weft model publish file /named --input /v/open/dir/file; weft model publish file /above --input /v/open
+         weft dataset publish weft:/v/open/stayed /beside; weft dataset publish weft:/v/open/early /early
+         weft mv /v/open/dir/file /v/secret; weft mv /v/open/early /v/later",
+    );
+
+    let results = ["/single/1/file", "/tree/1/stayed", "/named/1/file", "/above/1/file"];
+    wait_for("the search", || results.iter().all(|path| is_denied(&admin, path)));
+    admin.run("weft cat /beside/1/stayed /early/1/early --credential intern");
+
+    assert!(admin.run("weft policy attach p /v/later --dry-run 2>&1").contains("/early@1 would inherit"));
+    admin.run("weft policy attach p /v/later; weft cat /beside/1/stayed --credential intern");
+    assert!(is_denied(&admin, "/early/1/early"));
 }
 
 #[test]

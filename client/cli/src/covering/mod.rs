@@ -45,7 +45,7 @@ pub(crate) async fn run(groups: Arc<Groups>, addr: String) {
         // Earliest deadline first, so that a busy policy starves no other.
         let timed = pending.into_iter().map(|search| {
             let schedule = schedules.entry(search.policy.clone()).or_default();
-            (schedule.start(search.events, search.is_deferred, now), search)
+            (schedule.start(search.events, now), search)
         });
         let next = timed.filter(|(start, _)| *start <= now).min_by_key(|(start, _)| *start);
         let Some((_, search)) = next else { continue };

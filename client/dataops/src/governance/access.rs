@@ -4,7 +4,7 @@ use serde::Serialize;
 use weft_client::fs::Fs;
 use weft_client::governance::{Decision, Governance, Inspection, Principal, Right, TenantId, governs};
 use weft_client::inheritance::Governing;
-use weft_client::{Attr, Cred, Kind, Volume};
+use weft_client::{Attr, Cred, Kind, Resolved, Volume};
 use weft_core::access::group_gids;
 use weft_core::access::principal::NOBODY;
 use weft_core::access::{EXECUTE, Object, READ, WRITE, teams, verdict};
@@ -37,6 +37,26 @@ pub struct Rule {
     pub reason: String,
 }
 
+/// Where the policies of a path come from.
+#[derive(Default)]
+struct Causes {
+    governing: Governing,
+    /// Those that it has only because of a move in another state of its volume. They decide only reading.
+    moved: Vec<String>,
+}
+
+impl Causes {
+    async fn of(fs: &Fs, path: &str) -> Result<Causes> {
+        let nearest = origins::nearest(fs, path).await?;
+        if nearest.governing.attached.is_empty() {
+            return Ok(Causes { governing: nearest.governing, moved: Vec::new() });
+        }
+
+        let Resolved { volume, found } = fs.locate(&nearest.path).await?;
+        Ok(Causes { governing: nearest.governing, moved: volume.moved_policies(fs.cred(), found.ino).await? })
+    }
+}
+
 /// Explains the access of a user, or of the caller. Only governors may ask about others.
 pub async fn explain(fs: &Fs, path: &str, user: Option<&str>, right: Right) -> Result<Explanation> {
     check_is_directory(fs, path).await?;
@@ -58,10 +78,10 @@ pub async fn explain(fs: &Fs, path: &str, user: Option<&str>, right: Right) -> R
 
     let user = known.users.iter().find(|user| user.name == name);
     let user = user.ok_or_else(|| Error::NotFound(format!("there is no user {name}: `weft user list` shows them")))?;
-    let governing = origins::nearest(fs, &path).await?.governing;
-    let mut explanation = judge(&known, tenant, &place, &governing, user, right, now_s());
+    let causes = Causes::of(fs, &path).await?;
+    let mut explanation = judge(&known, tenant, &place, &causes, user, right, now_s());
     if let Some(volume) = volume
-        && let Some(rule) = Box::pin(namesake(fs, &volume, &governing, right)).await?
+        && let Some(rule) = Box::pin(namesake(fs, &volume, &causes.governing, right)).await?
     {
         explanation.rules.retain(|each| each.policy != rule.policy);
         explanation.rules.insert(0, rule.clone());
@@ -76,17 +96,17 @@ pub async fn who_can(fs: &Fs, path: &str, right: Right) -> Result<Vec<Explanatio
     check_is_directory(fs, path).await?;
     let path = origins::resolve(fs, path).await?;
     let (volume, place) = inspect(fs, &path).await?;
-    let governing = origins::nearest(fs, &path).await?.governing;
+    let causes = Causes::of(fs, &path).await?;
     let known = governance(fs).await?;
     let tenant = volume.info().tenant;
     let now = now_s();
     require_governor(&known, tenant)?;
-    if Box::pin(namesake(fs, &volume, &governing, right)).await?.is_some() {
+    if Box::pin(namesake(fs, &volume, &causes.governing, right)).await?.is_some() {
         return Ok(Vec::new());
     }
 
     let mut all: Vec<_> =
-        known.users.iter().map(|user| judge(&known, tenant, &place, &governing, user, right, now)).collect();
+        known.users.iter().map(|user| judge(&known, tenant, &place, &causes, user, right, now)).collect();
     all.retain(|each| each.allowed);
     all.sort_by(|a, b| a.user.cmp(&b.user));
     Ok(all)
@@ -123,7 +143,7 @@ fn judge(
     known: &Governance,
     tenant: TenantId,
     place: &Inspection,
-    governing: &Governing,
+    Causes { governing, moved }: &Causes,
     user: &Principal,
     right: Right,
     now: i64,
@@ -138,7 +158,7 @@ fn judge(
     for name in &place.policies {
         let inherited = governing.inherited.iter().find(|each| each.policy == *name && !each.is_lifted);
         let is_only_inherited = inherited.is_some() && !governing.attached.contains(name);
-        if is_only_inherited && right == Right::Write {
+        if (is_only_inherited || moved.contains(name)) && right == Right::Write {
             continue;
         }
 
@@ -166,6 +186,9 @@ fn judge(
         };
         if let Some(inherited) = inherited {
             reason = format!("{reason}; the policy is inherited from {}", inherited.input);
+        }
+        if moved.contains(name) {
+            reason += "; this or a directory above it is a copy of what has moved under the policy";
         }
         rules.push(Rule { policy: Some(name.clone()), allows: decision.allows(), reason });
     }

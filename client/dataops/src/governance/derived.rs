@@ -1,6 +1,7 @@
 //! Finds the products that are derived from a policy's data: a breadth-first search over the inputs that the servers
 //! report. It reads no file, so it needs no right under any policy.
 
+mod files;
 mod recorded;
 mod unrecorded;
 mod untraceable;
@@ -17,6 +18,7 @@ use weft_client::strict::Product;
 use weft_client::{Ino, VolumeId, site};
 use weft_core::governance::hints::Birth;
 
+use self::files::GovernedFiles;
 use self::recorded::{Place, prefer};
 use super::name_index::NameIndex;
 use super::strict::{Coverage, Covered, Orphans, check_not_inherited};
@@ -118,6 +120,8 @@ struct Graph<'a> {
     index: BTreeMap<Key, Vec<usize>>,
     tops: BTreeMap<VolumeId, VolumePaths>,
     places: BTreeMap<Birth, Vec<Place>>,
+    /// By the birth of the volumes' root.
+    governed_files: BTreeMap<String, Vec<GovernedFiles>>,
     /// Loaded for the first input that needs it.
     names: OnceLock<NameIndex>,
 }
@@ -150,6 +154,7 @@ pub(super) fn find<'a>(
             index: BTreeMap::new(),
             tops: BTreeMap::new(),
             places: BTreeMap::new(),
+            governed_files: BTreeMap::new(),
             names: OnceLock::new(),
         };
         problems.extend(Box::pin(graph.load()).await?);
@@ -161,6 +166,7 @@ pub(super) fn find<'a>(
         graph.exempt_copies(&mut sources);
         for (node, own) in graph.nodes.iter().zip(&mut sources) {
             own.extend(node.origins().flat_map(|origin| graph.of_origin(origin)));
+            own.extend(node.files().filter_map(|record| graph.of_read_files(record)));
             own.extend(graph.possible_bases(node));
             own.extend(graph.of_restored(node));
             own.extend(node.lacks_record().then_some(Source::Unrecorded));

@@ -5,7 +5,7 @@
 mod links;
 mod pathless;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +15,14 @@ use futures::future::BoxFuture;
 use weft_client::fs::Fs;
 use weft_client::governance::Governance;
 use weft_client::inheritance::Governing;
-use weft_client::{Flags, Ino, Kind, Resolved, Volume};
+use weft_client::locate::DirLookup;
+use weft_client::{Flags, Ino, Kind, Resolved, Volume, VolumeId};
 use weft_core::access::EXECUTE;
+use weft_core::governance::hints::Birth;
 
 use super::inheritance::InputPolicies;
 use super::name_index::{NameIndex, admitting};
+use super::read_files::ReadFiles;
 use super::resolved::{OriginInodes, ResolvedOrigin, ResolvedOrigins};
 use super::{governance, now_s, policies, strict};
 use crate::error::{At, Error, Result, optional, visible};
@@ -49,6 +52,8 @@ pub(crate) struct Origins {
     pub(crate) locations: BTreeSet<String>,
     batches: Vec<Batch>,
     to_record: Vec<OriginInodes>,
+    /// The files that were read, by the path of their input and their volume.
+    files: BTreeMap<(String, VolumeId), Vec<Ino>>,
     /// The records of incomplete searches and of dangling links.
     gaps: BTreeSet<ResolvedOrigin>,
 }
@@ -74,10 +79,18 @@ impl Origins {
             let governing = governing.ok_or_else(|| Error::NotFound(format!("{path} was removed")))?;
             self.policies.add(fs, &governing, input).await?;
             self.record(&volume, input, path).inos.insert(found.ino);
+            self.note_files(path, (found.kind == Kind::File).then(|| (volume.id(), found.ino)));
             self.batches.push(Batch { volume, inos: vec![found.ino], input: input.into() });
             self.paths.insert(path.into());
             Ok(())
         })
+    }
+
+    /// Records files of the input at `path`, for a policy that they come under later.
+    pub(crate) fn note_files(&mut self, path: &str, files: impl IntoIterator<Item = (VolumeId, Ino)>) {
+        for (volume, ino) in files {
+            self.files.entry((path.into(), volume)).or_default().push(ino);
+        }
     }
 
     pub(crate) fn add_doubt(&mut self, doubt: String) {
@@ -158,6 +171,7 @@ impl Origins {
         input: &str,
         path: &str,
     ) -> Result<()> {
+        self.note_files(path, inodes.iter().map(|(volume, ino)| (volume.id(), *ino)));
         for mut batch in batches(inodes, input) {
             batch.inos.extend(batch.volume.moved_below(fs.cred(), &batch.inos).await.at(input)?);
             batch.add_to(fs, &mut self.policies).await?;
@@ -285,8 +299,31 @@ impl Origins {
             for each in &self.to_record {
                 origins.insert(each.resolve(fs).await?);
             }
-            Ok(Some(ResolvedOrigins { origins, locations: self.locations.clone() }))
+            let files = self.read_files(fs).await?;
+            Ok(Some(ResolvedOrigins { origins, locations: self.locations.clone(), files }))
         })
+    }
+
+    async fn read_files(&self, fs: &Fs) -> Result<Vec<ReadFiles>> {
+        let mut all = Vec::new();
+        for ((path, id), inos) in &self.files {
+            let volume = fs.client().volume_by_id(*id).await?;
+            let root = volume.find_directories(fs.cred(), &[Ino::ROOT]).await?.unwrap_or_default().pop();
+            // Below feature level 12.
+            let Some(DirLookup::Present { born, .. }) = root else { continue };
+
+            let record = ReadFiles {
+                path: path.clone(),
+                root: Birth { ino: Ino::ROOT, time: born }.to_string(),
+                volume: volume.info().name.clone(),
+                volume_id: id.0,
+                time: now_s(),
+                inodes: inos.iter().map(|ino| (*ino, *ino)).collect(),
+                approximate: false,
+            };
+            record.merge_into(&mut all);
+        }
+        Ok(all)
     }
 
     /// Lets a directory that has inherited [`Origins::policies`] also inherit those that have come since.

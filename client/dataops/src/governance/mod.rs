@@ -16,6 +16,7 @@ pub mod origins;
 mod other_sites;
 pub mod policies;
 pub mod proposals;
+mod read_files;
 pub mod requests;
 pub(crate) mod resolved;
 pub mod strict;

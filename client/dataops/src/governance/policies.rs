@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use futures::TryStreamExt;
 use serde::Serialize;
 use weft_client::fs::{Fs, WalkOptions};
-use weft_client::governance::{Change, Governance, Policy, PolicyUpdate, Right};
+use weft_client::governance::{Change, Governance, Policy, PolicyUpdate, Right, governs};
 use weft_client::{Ino, Kind, Refusal, VolumeId};
 
 use super::consumers::is_run_or_model;
@@ -89,6 +89,27 @@ async fn list_with(fs: &Fs, outage: Outage) -> Result<(Vec<PolicyInfo>, Vec<Stri
 /// One policy.
 pub async fn show(fs: &Fs, name: &str) -> Result<PolicyInfo> {
     list(fs).await?.into_iter().find(|policy| policy.name == name).ok_or_else(|| missing(name))
+}
+
+/// The directories that a policy closes whole, because they are copies of one that has moved under it. Empty unless the
+/// caller is a governor. A volume that does not answer is left out, as [`list_available`] reports.
+pub async fn moved_directories(fs: &Fs, name: &str) -> Result<Vec<String>> {
+    if !governance(fs).await?.caller.is_some_and(|user| governs(&user, user.tenant)) {
+        return Ok(Vec::new());
+    }
+
+    let mut found = Vec::new();
+    let mut down = BTreeSet::new();
+    for volume in fs.client().volumes().await?.iter().filter(|volume| volume.is_live()) {
+        let opened = fs.client().volume_by_id(volume.id).await?;
+        let request = async { opened.moved_directories(fs.cred(), name).await.at(&volume.name) };
+        let answer = if down.contains(&volume.group) { None } else { Outage::Tolerated.answer(request).await? };
+        down.extend(answer.is_none().then_some(volume.group));
+        found.extend(answer.into_iter().flatten().map(|path| (volume.id, path)));
+    }
+
+    let tops = find_paths(fs, &found.iter().map(|(volume, _)| *volume).collect(), None, Outage::Tolerated).await?;
+    Ok(found.iter().map(|(volume, path)| tops[volume].shown(&Route::parse(path))).collect())
 }
 
 pub(super) fn missing(name: &str) -> Error {

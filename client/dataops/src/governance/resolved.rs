@@ -11,6 +11,7 @@ use weft_client::{Attr, Flags, Ino, Kind, Volume};
 use weft_core::governance::hints::Birth;
 
 use super::consumers::is_run_or_model;
+use super::read_files::ReadFiles;
 use crate::error::{At, Result, visible};
 use crate::locate::Route;
 
@@ -26,6 +27,26 @@ pub(crate) struct ResolvedOrigins {
     pub(crate) origins: BTreeSet<ResolvedOrigin>,
     /// The URIs and paths that `origins` accounts for. They are not resolved again.
     pub(crate) locations: BTreeSet<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) files: Vec<ReadFiles>,
+}
+
+impl ResolvedOrigins {
+    /// Adds those of a further input.
+    pub(crate) fn extend(&mut self, new: &ResolvedOrigins) {
+        self.origins.extend(new.origins.iter().cloned());
+        self.locations.extend(new.locations.iter().cloned());
+        new.files.iter().for_each(|record| record.clone().merge_into(&mut self.files));
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.origins.is_empty() && self.files.is_empty()
+    }
+
+    /// About the memory that it takes.
+    pub(crate) fn footprint(&self) -> usize {
+        self.origins.len() * 1024 + self.files.iter().map(|record| 256 + record.inodes.len() * 16).sum::<usize>()
+    }
 }
 
 /// The part of an input or source that is in one volume. Directories are given by their births.

@@ -128,7 +128,7 @@ impl Releases {
             }
 
             draft.provenance.identities = Identities::of(&self.fs, &draft.info).await?;
-            Box::pin(self.add_source(&mut draft.origins, &draft.listing.root, &draft.listing.origin_paths)).await?;
+            Box::pin(self.add_listing(&mut draft.origins, &draft.listing)).await?;
             // The locations of a run's datasets may hold secrets.
             draft.origins.locations.retain(|location| draft.provenance.external_inputs.contains(location));
             draft.provenance.resolved = draft.origins.resolved(&self.fs).await?;

@@ -20,6 +20,7 @@ use super::tables::by_name::{NamedPaths, path_of_entry};
 use super::tree::MAX_ENTRIES;
 use super::{Content, Entry, MANIFEST, Packaging, Source};
 use crate::error::{Error, Result};
+use crate::mount;
 use crate::path::{self, split};
 
 const MAX_NAMED_PRIVATE: usize = 20;
@@ -102,6 +103,16 @@ impl Listing {
             let (entries, stats) = found.into_iter().unzip();
             Ok(Listing { root, scope, entries, origins, origin_paths, warnings, excluded_logs, stats })
         })
+    }
+
+    /// The inodes of the entries. Those of a local directory are known only if it is on a mount.
+    pub(super) async fn inodes(&self, fs: &Fs) -> Result<Vec<(VolumeId, Ino)>> {
+        match &self.root {
+            Source::Cluster(_) => Ok(self.stats.iter().map(|stat| (VolumeId(stat.id.0), Ino(stat.id.1))).collect()),
+            Source::Local(root) => {
+                mount::own_inodes(fs, self.entries.iter().map(|entry| root.join(&entry.path)).collect()).await
+            }
+        }
     }
 
     /// Whether an entry is listed. A listing of single files first takes it in, if it is a file.

@@ -10,6 +10,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use weft_client::Resolved;
 
 use super::ledger::CONCURRENCY;
+use super::listing::Listing;
 use super::{Info, Input, Provenance, Releases, Source, mount_search};
 use crate::error::{At, Error, Result, blocking, visible};
 use crate::governance::inputs::Origins;
@@ -108,8 +109,21 @@ impl Releases {
         }
     }
 
-    /// Adds entries of a source, by their relative paths. Each may be in another volume, snapshot or mount.
-    pub(crate) async fn add_source(&self, origins: &mut Origins, root: &Source, paths: &[String]) -> Result<()> {
+    pub(super) async fn add_listing(&self, origins: &mut Origins, listing: &Listing) -> Result<()> {
+        if let Some(path) = self.add_source(origins, &listing.root, &listing.origin_paths).await? {
+            origins.note_files(&path, listing.inodes(&self.fs).await?);
+        }
+        Ok(())
+    }
+
+    /// Adds entries of a source, by their relative paths. Each may be in another volume, snapshot or mount. If any is in
+    /// the cluster, returns the source's path there, or an empty one.
+    pub(crate) async fn add_source(
+        &self,
+        origins: &mut Origins,
+        root: &Source,
+        paths: &[String],
+    ) -> Result<Option<String>> {
         let fs = &self.fs;
         let inodes = match root {
             Source::Local(root) => {
@@ -135,7 +149,10 @@ impl Releases {
         let path = top.clone().unwrap_or_default();
         origins.trees.extend(top.clone());
         origins.paths.extend(top);
-        origins.add_inodes(fs, inodes, root.shown("").trim_start_matches("weft:"), &path).await
+
+        let is_in_cluster = !inodes.is_empty();
+        origins.add_inodes(fs, inodes, root.shown("").trim_start_matches("weft:"), &path).await?;
+        Ok(is_in_cluster.then_some(path))
     }
 }
 

@@ -114,12 +114,10 @@ impl Tracking {
 
         // A policy that becomes strict meanwhile either finds the record, or is found by `apply_new`.
         if let Some(new) = origins.resolved(&self.fs).await?
-            && !new.origins.is_empty()
+            && !new.is_empty()
         {
             let record = |run: &mut Run| {
-                let known = run.resolved.get_or_insert_default();
-                known.origins.extend(new.origins.iter().cloned());
-                known.locations.extend(new.locations.iter().cloned());
+                run.resolved.get_or_insert_default().extend(&new);
                 Ok(())
             };
             runs::update(run, id, &record).await?;

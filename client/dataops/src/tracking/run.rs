@@ -139,7 +139,7 @@ impl Run {
         let metrics: usize = self.metrics.keys().map(|key| key.len() + 96).sum();
         let datasets: usize = self.datasets.iter().map(Dataset::footprint).sum();
         let models = (self.logged_models.len() + self.model_inputs.len() + self.model_outputs.len()) * 96;
-        let origins = self.resolved.as_ref().map_or(0, |resolved| resolved.origins.len() * 1024);
+        let origins = self.resolved.as_ref().map_or(0, ResolvedOrigins::footprint);
         1024 + footprint(&self.params) + footprint(&self.tags) + metrics + datasets + models + origins
     }
 }

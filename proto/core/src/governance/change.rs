@@ -125,7 +125,7 @@ pub enum Change {
     ApproveProposal { id: u64 },
     /// Notes that a volume inherits a policy, so that no other tenant takes its name. Nodes only; needs feature level 12.
     NoteInherited { volume: VolumeId, policy: String },
-    /// As `MarkUncovered`, if open results are unlikely: the search may wait, and the status does not report it.
+    /// As `MarkUncovered`, if open results are unlikely: the status does not report it.
     DeferSearch { policy: String },
     /// Notes the [results](super::doubts) that a search has left open. Governors only; needs feature level 12.
     NoteDoubts { policy: String, fingerprint: u64 },

@@ -256,6 +256,12 @@ pub enum VolumeAsk {
     FindLedgers(Bytes),
     /// Lists the inodes below these directories that have further policies because they have moved elsewhere. `Inodes`.
     MovedBelow { epoch: Option<Epoch>, tops: Vec<Ino>, cursor: Bytes },
+    /// `Names`; see [`crate::access::guard::Judge::moved_directories`]. For governors. Needs feature level 12.
+    MovedDirectories { policy: String, cursor: Bytes },
+    /// `Names`; see [`crate::access::guard::Judge::moved_policies`]. Needs feature level 12.
+    MovedPolicies { epoch: Option<Epoch>, ino: Ino },
+    /// `Parents`; see [`crate::access::guard::Judge::parents`]. For governors. Needs feature level 12.
+    Parents(Vec<(Ino, Ino)>),
     /// `Matches`; see [`crate::access::guard::Judge::match_paths`]. Needs feature level 12.
     MatchPaths { paths: Vec<String>, cursor: Bytes },
     /// `Done`. Audits the caller's reads, each as a directory and an inode in it. Nodes before feature level 12 lack it.
@@ -317,6 +323,10 @@ pub enum GovernAnswer {
     LoggedModels { runs: Vec<(String, String)>, next: Option<String> },
     /// A page.
     Tables(TablePage),
+    /// A page of paths or names. `next` is empty at the end.
+    Names { list: Vec<String>, next: Bytes },
+    /// For [`VolumeAsk::Parents`].
+    Parents { list: Vec<(Birth, Ino)>, next: Option<Ino> },
     /// For [`VolumeAsk::PlacesIn`].
     Places(Vec<Option<String>>),
     /// Never sent.

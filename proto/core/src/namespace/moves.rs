@@ -2,7 +2,7 @@
 //!
 //! The state machine queues each inode that moves in a guarded space, and knows nothing of policies. The leader
 //! [examines](crate::access::guard::MoveSearch) the queue, and stores a [`MoveRecord`] for each inode whose copies would
-//! lack a policy.
+//! lack a policy. It also asks for the search for the results of what has come under a strict policy.
 //!
 //! Invariants, from [`FeatureLevel::REFERENCES`] on:
 //! - A record belongs to a space and an inode's [`Birth`]. It outlives the inode and the volume in which that has moved.
@@ -149,8 +149,8 @@ impl MoveSummary {
 
 /// Notes that an inode has left the entry `from` for another or, without one, that it has gained a name or a policy.
 pub(crate) fn note_move(tx: &mut Tx<'_>, inode: &Attr, from: Option<(Ino, &Name)>) -> Result<(), Fail> {
-    // Without a snapshot, no copy exists. No further policy is below a write lease.
-    if tx.head.epoch > Epoch(1) && (tx.held.is_none() || is_watched(tx, inode.into())?) {
+    // No further policy is below a write lease.
+    if tx.held.is_none() || tx.head.epoch > Epoch(1) && is_watched(tx, inode.into())? {
         enqueue(tx, inode.ino, inode.kind == Kind::Directory, from)?;
     }
     Ok(())
@@ -188,7 +188,8 @@ fn enqueue(tx: &mut Tx<'_>, ino: Ino, is_tree: bool, left: Option<(Ino, &Name)>)
     let key = keys::queued_move(space, tx.volume, ino);
     let earlier: Option<QueuedMove> = records::get(&tx.out, &key)?;
     let left = left.map(|(dir, name)| (dir, name.clone()));
-    let last_name = left.as_ref().map(|(_, name)| name.clone());
+    let last_name =
+        left.as_ref().map(|(_, name)| name).or(earlier.as_ref().and_then(|it| it.last_name.as_ref())).cloned();
     let from = match &earlier {
         Some(earlier) if left.is_some() => earlier.from.clone(),
         _ => left,

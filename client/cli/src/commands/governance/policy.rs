@@ -20,6 +20,8 @@ struct Shown {
     #[serde(flatten)]
     policy: PolicyInfo,
     strict: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    moved_directories: Vec<String>,
 }
 
 /// The result of a change, and with --strict what inherits the policy because of it.
@@ -60,8 +62,10 @@ pub(crate) async fn run(fs: &Fs, command: PolicyCommand, json: bool) -> Result<(
         PolicyCommand::List => {
             let (all, warnings) = policies::list_available(fs).await.doing("list the policies")?;
             let strict = fs.client().strict_policies().await.doing("list the policies")?;
-            let all: Vec<_> =
-                all.into_iter().map(|policy| Shown { strict: strict.contains(&policy.name), policy }).collect();
+            let all: Vec<_> = all
+                .into_iter()
+                .map(|policy| Shown { strict: strict.contains(&policy.name), policy, moved_directories: Vec::new() })
+                .collect();
             warn(&warnings);
             show(json, &all, |all| {
                 let row = |shown: &Shown| {
@@ -173,7 +177,9 @@ impl<T: Serialize> WithCoverage<T> {
 
 async fn find(fs: &Fs, name: &str) -> Result<Shown, Failure> {
     let policy = Box::pin(policies::show(fs, name)).await.doing("show the policy")?;
-    Ok(Shown { policy, strict: strict::is_strict(fs, name).await.doing("show the policy")? })
+    let strict = strict::is_strict(fs, name).await.doing("show the policy")?;
+    let moved_directories = Box::pin(policies::moved_directories(fs, name)).await.doing("show the policy")?;
+    Ok(Shown { policy, strict, moved_directories })
 }
 
 fn mode(shown: &Shown) -> String {
@@ -189,7 +195,8 @@ fn describe(shown: &Shown) -> String {
     let PolicyInfo { name, read, write, approvers, paths, .. } = &shown.policy;
     let paths = if paths.is_empty() { format!("none: run `weft policy attach {name} PATH`") } else { paths.join(", ") };
     let rules = [("read", read), ("write", write), ("approvers", approvers)].map(|(name, rule)| (name, who(rule)));
-    fields([("policy", name.clone()), ("mode", mode(shown))].into_iter().chain(rules).chain([("paths", paths)]))
+    let places = [("paths", paths), ("moved copies", shown.moved_directories.join(", "))];
+    fields([("policy", name.clone()), ("mode", mode(shown))].into_iter().chain(rules).chain(places))
 }
 
 fn effect(DryRun { read, write }: &DryRun) -> String {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_client::locate::DirLookup;
-use weft_client::{Ino, site};
+use weft_client::{Ino, Volume, site};
 use weft_core::governance::hints::Birth;
 
 use super::{Graph, Key, Node, Source, is_within};
@@ -15,11 +15,11 @@ use crate::locate::{Doubt, Route};
 pub(super) struct Place {
     volume: String,
     path: String,
-    is_governed: bool,
+    pub(super) is_governed: bool,
 }
 
 impl Graph<'_> {
-    /// Fills `places`. Returns a problem for each volume that could not be asked.
+    /// Fills `places` and `governed_files`. Returns a problem for each volume that could not be asked.
     pub(super) async fn locate_origins(&mut self, volumes: &[site::Volume]) -> Vec<String> {
         // The birth of its root identifies a volume and its copies, also at another site.
         let mut by_root = BTreeMap::<Birth, BTreeSet<Ino>>::new();
@@ -27,6 +27,10 @@ impl Graph<'_> {
             if let Some(root) = root_of(origin) {
                 by_root.entry(root).or_default().extend(births(origin).map(|dir| dir.ino));
             }
+        }
+
+        for root in self.nodes.iter().flat_map(Node::files).filter_map(|record| Birth::parse(&record.root)) {
+            by_root.entry(root).or_default();
         }
 
         let mut problems = Vec::new();
@@ -43,15 +47,29 @@ impl Graph<'_> {
 
     async fn locate_in(&mut self, info: &site::Volume, by_root: &BTreeMap<Birth, BTreeSet<Ino>>) -> Result<()> {
         let fs = self.fs;
-        let unindexed = || Error::Conflict(Doubt::NotRecorded.to_string());
         let volume = fs.client().volume_by_id(info.id).await?;
         let root = volume.find_directories(fs.cred(), &[Ino::ROOT]).await?.ok_or_else(unindexed)?.pop();
         let Some(DirLookup::Present { born, .. }) = root else { return Ok(()) };
-        let Some(inos) = by_root.get(&Birth { ino: Ino::ROOT, time: born }) else { return Ok(()) };
+        let root = Birth { ino: Ino::ROOT, time: born };
+        let Some(inos) = by_root.get(&root) else { return Ok(()) };
 
-        let inos: Vec<Ino> = inos.iter().copied().collect();
-        let lookups = volume.find_directories(fs.cred(), &inos).await?.ok_or_else(unindexed)?;
-        let policies = volume.governing(fs.cred(), &inos).await?;
+        for (dir, place) in self.find_places(info, &volume, inos.iter().copied().collect()).await? {
+            self.places.entry(dir).or_default().push(place);
+        }
+        Box::pin(self.locate_files(info, &volume, root)).await
+    }
+
+    /// Those of these directories that exist.
+    pub(super) async fn find_places(
+        &self,
+        info: &site::Volume,
+        volume: &Volume,
+        inos: Vec<Ino>,
+    ) -> Result<Vec<(Birth, Place)>> {
+        let lookups = volume.find_directories(self.fs.cred(), &inos).await?.ok_or_else(unindexed)?;
+        let policies = volume.governing(self.fs.cred(), &inos).await?;
+
+        let mut found = Vec::new();
         for ((ino, lookup), governing) in inos.into_iter().zip(lookups).zip(policies) {
             let (time, route) = match lookup {
                 DirLookup::Present { born, path } => (born, Route::of(&path)),
@@ -62,9 +80,9 @@ impl Graph<'_> {
 
             let path = self.shown(info, &route);
             let place = Place { volume: info.name.clone(), is_governed: self.governs(&path, &governing), path };
-            self.places.entry(Birth { ino, time }).or_default().push(place);
+            found.push((Birth { ino, time }, place));
         }
-        Ok(())
+        Ok(found)
     }
 
     pub(super) fn of_restored(&self, copy: &Node) -> Vec<Source> {
@@ -120,6 +138,10 @@ impl Node {
     pub(super) fn origins(&self) -> impl Iterator<Item = &ResolvedOrigin> {
         self.document.provenance.resolved.iter().flat_map(|resolved| &resolved.origins)
     }
+}
+
+fn unindexed() -> Error {
+    Error::Conflict(Doubt::NotRecorded.to_string())
 }
 
 fn births(origin: &ResolvedOrigin) -> impl Iterator<Item = Birth> {

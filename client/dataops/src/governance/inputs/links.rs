@@ -30,6 +30,8 @@ struct Search {
     dirs: Vec<PathBuf>,
     links: Vec<PathBuf>,
     hard_links: Vec<(Volume, Ino)>,
+    /// The files and directories that were seen.
+    inodes: Vec<(VolumeId, Ino)>,
     /// Junctions can form a cycle.
     entered: HashSet<VolumeId>,
     entry_count: usize,
@@ -76,6 +78,8 @@ impl Origins {
                 continue;
             };
 
+            search.inodes.push((volume.id(), found.ino));
+
             // The files of one directory have the same policies, unless they are linked elsewhere.
             let is_own = found.kind == Kind::Directory || found.nlink > 1 || found.parent == Ino(0);
             if !seen.insert((volume.id(), volume.epoch().0, is_own, if is_own { found.ino } else { found.parent })) {
@@ -108,6 +112,7 @@ impl Origins {
             covered.insert(PathBuf::from(target));
         }
 
+        self.note_files(path, search.inodes);
         for batch in batches(search.hard_links, path) {
             let all = batch.volume.governing(fs.cred(), &batch.inos).await.at(path)?;
             for governing in all.into_iter().flatten().filter(|governing| admits(&known, governing)) {
@@ -148,7 +153,10 @@ impl Search {
     }
 
     async fn list(&mut self, fs: &Fs, dir: PathBuf) -> Result<()> {
+        let Resolved { volume, found } = fs.locate(&dir).await?;
         let mut entries = fs.read_dir(dir).await?;
+        self.inodes.push((volume.id(), found.ino));
+
         while let Some(entry) = entries.try_next().await? {
             self.entry_count += 1;
             self.link_count += usize::from(entry.kind() == Kind::Symlink);
@@ -160,7 +168,9 @@ impl Search {
             if entry.kind() == Kind::Symlink {
                 self.links.push(entry.path().to_path_buf());
             } else if entry.kind() == Kind::File {
-                if visible(entry.metadata().await.map_err(Error::from))?.is_some_and(|file| file.nlink > 1) {
+                let file = visible(entry.metadata().await.map_err(Error::from))?;
+                self.inodes.extend(file.as_ref().map(|file| (volume.id(), file.ino)));
+                if file.is_some_and(|file| file.nlink > 1) {
                     let file = visible(entry.locate().await.map_err(Error::from))?;
                     self.hard_links.extend(file.map(|file| (file.volume, file.found.ino)));
                 }

@@ -3,15 +3,12 @@
 use std::collections::BTreeSet;
 
 use super::place::Place;
-use super::{Judge, Subject, seen, split};
-use crate::access::principal::Principal;
-use crate::entry::Cred;
-use crate::governance::{Right, Rules};
-use crate::ids::{Ino, TenantId, VolumeId};
+use super::{Judge, Nobody, seen, split};
+use crate::governance::Right;
+use crate::ids::{Ino, VolumeId};
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, Kind, SlotRef};
-use crate::namespace::labels::Guard;
 use crate::namespace::names::Candidate;
 use crate::namespace::op::{Op, RenameMode};
 use crate::namespace::switch::Source;
@@ -42,14 +39,7 @@ pub fn governed_junctions(
     volume: VolumeId,
     candidates: &BTreeSet<Candidate>,
 ) -> Result<Result<Vec<GovernedJunction>, Refusal>, ViewError> {
-    // Where policies apply does not depend on the caller.
-    let user = Principal::default();
-    let cred = Cred::root();
-    let rules = Rules::default();
-    let subject = Subject { user: &user, cred: &cred, rules: &rules, tenant: TenantId(0), now: 0, gateway: false };
-
-    let guard = Guard::of_volume(view, volume)?.map(|(_, guard)| guard).unwrap_or_default();
-    split(Judge::new(view, volume, &guard, subject).junctions(candidates))
+    split(Nobody::of(view, volume)?.judge(view, volume).junctions(candidates))
 }
 
 impl Judge<'_> {
@@ -73,15 +63,7 @@ impl Judge<'_> {
     /// # Errors
     /// The store failed.
     pub fn entering(&self, op: &Op) -> Result<Vec<(Ino, String)>, ViewError> {
-        self.gains(op, true, &|place| self.strict_of(place))
-    }
-
-    /// As [`Judge::entering`], for all that are not directories.
-    ///
-    /// # Errors
-    /// The store failed.
-    pub fn files_entering(&self, op: &Op) -> Result<Vec<(Ino, String)>, ViewError> {
-        self.gains(op, false, &|place| self.strict_of(place))
+        self.gains(op, &|place| self.strict_of(place))
     }
 
     /// The directories that a mutation moves under a further policy of any kind.
@@ -90,22 +72,22 @@ impl Judge<'_> {
     /// The store failed.
     pub fn entering_any(&self, op: &Op) -> Result<Vec<Ino>, ViewError> {
         let all = |place: &Place| place.deciding(Right::Read).into_iter().map(String::from).collect();
-        let mut dirs: Vec<Ino> = self.gains(op, true, &all)?.into_iter().map(|(dir, _)| dir).collect();
+        let mut dirs: Vec<Ino> = self.gains(op, &all)?.into_iter().map(|(dir, _)| dir).collect();
         dirs.dedup();
         Ok(dirs)
     }
 
-    fn gains(&self, op: &Op, of_dirs: bool, policies_of: PoliciesOf<'_>) -> Result<Vec<(Ino, String)>, ViewError> {
+    fn gains(&self, op: &Op, policies_of: PoliciesOf<'_>) -> Result<Vec<(Ino, String)>, ViewError> {
         let mut moves = Vec::new();
         if let Op::Rename { parent, name, new_parent, new_name, mode } = op {
-            moves.push(self.gained(of_dirs, policies_of, *parent, name, *new_parent, new_name));
+            moves.push(self.gained(policies_of, *parent, name, *new_parent, new_name));
             if *mode == RenameMode::Exchange {
-                moves.push(self.gained(of_dirs, policies_of, *new_parent, new_name, *parent, name));
+                moves.push(self.gained(policies_of, *new_parent, new_name, *parent, name));
             }
         }
         for switch in op.switches() {
             if let Source::Entry { parent, name } = &switch.source {
-                moves.push(self.gained(of_dirs, policies_of, *parent, name, switch.parent, &switch.name));
+                moves.push(self.gained(policies_of, *parent, name, switch.parent, &switch.name));
             }
         }
 
@@ -119,14 +101,13 @@ impl Judge<'_> {
 
     fn gained(
         &self,
-        of_dirs: bool,
         policies_of: PoliciesOf<'_>,
         parent: Ino,
         name: &Name,
         new_parent: Ino,
         new_name: &Name,
     ) -> Result<Vec<(Ino, String)>, Fail> {
-        let found = self.lookup(parent, name)?.filter(|(_, kind)| (*kind == Kind::Directory) == of_dirs);
+        let found = self.lookup(parent, name)?.filter(|(_, kind)| *kind == Kind::Directory);
         let Some((ino, _)) = found else { return Ok(Vec::new()) };
         let before = policies_of(&self.place(None, ino)?);
 

@@ -73,7 +73,7 @@ pub use ledger::{
 pub use lift::LiftAsk;
 pub use locate::{DirLookup, Junction, Junctions, VisiblePath};
 pub use locks::LockRights;
-pub use move_search::{MovePage, MoveSearch};
+pub use move_search::{Arrival, MovePage, MoveSearch};
 pub use open_files::check_open_file;
 pub use paths::{attachments, byte_quota, is_ledger, path_of};
 pub use products::{COPY_XATTR_PREFIX, Product, UnreadProduct};
@@ -171,6 +171,27 @@ pub(crate) fn split<T>(result: Result<T, Fail>) -> Result<Result<T, Refusal>, Vi
         Ok(value) => Ok(Ok(value)),
         Err(Fail::Refused(refusal) | Fail::Unfinished(refusal)) => Ok(Err(refusal)),
         Err(Fail::View(err)) => Err(err),
+    }
+}
+
+/// Owns what a judge needs where the caller does not matter, as for the places of policies.
+#[derive(Default)]
+struct Nobody {
+    user: Principal,
+    cred: Cred,
+    rules: Rules,
+    guard: Guard,
+}
+
+impl Nobody {
+    fn of(view: &dyn View, volume: VolumeId) -> Result<Nobody, ViewError> {
+        let guard = Guard::of_volume(view, volume)?.map(|(_, guard)| guard).unwrap_or_default();
+        Ok(Nobody { cred: Cred::root(), guard, ..Nobody::default() })
+    }
+
+    fn judge<'a>(&'a self, view: &'a dyn View, volume: VolumeId) -> Judge<'a> {
+        let Nobody { user, cred, rules, guard } = self;
+        Judge::new(view, volume, guard, Subject { user, cred, rules, tenant: TenantId(0), now: 0, gateway: false })
     }
 }
 

@@ -10,17 +10,15 @@ use bytes::Bytes;
 
 use super::move_records::{Mover, Recorder, Suspect};
 use super::moved::PolicySources;
-use super::place::locate;
-use super::{BindingCache, Judge, Subject, seen, split};
-use crate::access::principal::Principal;
-use crate::entry::Cred;
-use crate::governance::Rules;
+use super::place::{Place, Policies, locate};
+use super::{BindingCache, Judge, Nobody, seen, split};
+use crate::governance::Right;
 use crate::governance::hints::Birth;
-use crate::ids::{Epoch, Ino, SpaceId, TenantId, VolumeId};
+use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
 use crate::namespace::bindings::{Binding, Bindings};
 use crate::namespace::fail::Fail;
+use crate::namespace::flags::Flags;
 use crate::namespace::inode::{Dirent, Kind};
-use crate::namespace::labels::Guard;
 use crate::namespace::moves::{self, MoveStep, MoveSummary, QueuedMove};
 use crate::namespace::records::{self, damaged};
 use crate::namespace::restrictions::MAX_BATCH;
@@ -61,8 +59,20 @@ pub struct MovePage {
     pub steps: Vec<Step>,
     /// The trees whose policies those change in copies.
     pub changed: Vec<Ino>,
+    /// The policies under which data has come. If they are strict, their searches must be asked for before `steps`.
+    pub entered: BTreeMap<String, Arrival>,
     /// The round is over.
     pub is_last: bool,
+}
+
+/// How likely it is that data which has come under a policy has open results.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Arrival {
+    /// A file, as jobs move each one that they write, or anything whose former place is unknown.
+    Routine,
+    /// A directory from outside the policy.
+    Tree,
 }
 
 enum Task {
@@ -166,21 +176,36 @@ impl MoveSearch {
         let Some(&(volume, _)) = self.tasks.last() else {
             let step = MoveStep::Finish { entries: self.entries.clone(), searched: self.attachments.clone() };
             let steps = vec![Step::FollowMoves { volume: self.anchor, step: Box::new(step) }];
-            return Ok(Ok(MovePage { steps, changed: Vec::new(), is_last: true }));
+            let page = |entered| MovePage { steps, changed: Vec::new(), entered, is_last: true };
+            return split(self.entered(view).map(page));
         };
 
         self.pages += 1;
         split(self.read_page(view, volume))
     }
 
+    fn entered(&self, view: &dyn View) -> Result<BTreeMap<String, Arrival>, Fail> {
+        let volumes: BTreeSet<VolumeId> = machine::volume_list(view)?.into_iter().map(|(volume, _)| volume).collect();
+        let mut found = BTreeMap::new();
+        for entries in self.entries.chunk_by(|a, b| a.volume == b.volume).filter(|it| volumes.contains(&it[0].volume)) {
+            let volume = entries[0].volume;
+            let nobody = Nobody::of(view, volume)?;
+            let judge = nobody.judge(view, volume).with_cache(&self.cache);
+
+            for entry in entries {
+                let (policies, arrival) = gained(&judge, entry)?;
+                for policy in policies {
+                    let known = found.entry(policy).or_insert(arrival);
+                    *known = arrival.max(*known);
+                }
+            }
+        }
+        Ok(found)
+    }
+
     fn read_page(&mut self, view: &dyn View, volume: VolumeId) -> Result<MovePage, Fail> {
-        // Where policies apply does not depend on the caller.
-        let user = Principal::default();
-        let cred = Cred::root();
-        let rules = Rules::default();
-        let subject = Subject { user: &user, cred: &cred, rules: &rules, tenant: TenantId(0), now: 0, gateway: false };
-        let guard = Guard::of_volume(view, volume)?.map(|(_, guard)| guard).unwrap_or_default();
-        let judge = Judge::new(view, volume, &guard, subject).with_cache(&self.cache);
+        let nobody = Nobody::of(view, volume)?;
+        let judge = nobody.judge(view, volume).with_cache(&self.cache);
 
         let mover = &self.movers[&volume];
         let mut recorder = Recorder::new(&judge, mover);
@@ -217,7 +242,12 @@ impl MoveSearch {
 
         let step = |batch: &[_]| Step::FollowMoves { volume, step: Box::new(MoveStep::Record(batch.to_vec())) };
         let steps = recorder.records.chunks(MAX_BATCH).map(step).collect();
-        Ok(MovePage { steps, changed: recorder.changed.into_iter().collect(), is_last: false })
+        Ok(MovePage {
+            steps,
+            changed: recorder.changed.into_iter().collect(),
+            entered: BTreeMap::new(),
+            is_last: false,
+        })
     }
 }
 
@@ -286,6 +316,40 @@ fn has_other_policies(judge: &Judge<'_>, recorder: &Recorder<'_>, entry: &Queued
         None => PolicySources::default(),
     };
     Ok(!place.ways.is_empty() || recorder.sources_of_place(&place)? != before)
+}
+
+/// The policies that a queued inode has got from a new name.
+fn gained(judge: &Judge<'_>, entry: &QueuedMove) -> Result<(Policies, Arrival), Fail> {
+    let layers = seen(judge.view, judge.volume, None)?;
+    let linked = |ino| Ok::<_, Fail>(records::inode_if(&layers, judge.volume, ino)?.filter(|inode| inode.nlink > 0));
+    let none = (Policies::new(), Arrival::Routine);
+    let Some(inode) = linked(entry.ino)? else { return Ok(none) };
+
+    let is_dir = inode.kind == Kind::Directory;
+    // A version comes from the staging directory of its own ledger.
+    let is_version = is_dir && linked(inode.parent)?.is_some_and(|parent| parent.flags().has(Flags::LEDGER));
+    if is_version || is_dir && entry.last_name.is_none() {
+        return Ok(none);
+    }
+
+    let of = |place: &Place| place.deciding(Right::Read).into_iter().map(String::from).collect::<Policies>();
+    let now = if is_dir {
+        // Its own policies are not new, but those of the paths that now lead through it are.
+        let parent = judge.place(None, inode.parent)?;
+        let name = names::name_of(&layers, judge.volume, inode.parent, entry.ino)?;
+        let through = name.map(|name| judge.paths_through(&parent, &name)).transpose()?;
+        of(&parent.with(through.into_iter().flatten().map(|(bound, _)| bound.policy)))
+    } else {
+        of(&judge.place(None, entry.ino)?)
+    };
+
+    match &entry.from {
+        Some((dir, name)) if records::inode_if(&layers, judge.volume, *dir)?.is_some() => {
+            let before = of(&judge.entry(&judge.place(None, *dir)?, name)?);
+            Ok((&now - &before, if is_dir { Arrival::Tree } else { Arrival::Routine }))
+        }
+        _ => Ok((now, Arrival::Routine)),
+    }
 }
 
 /// The tasks for a page of a directory's entries. The first is the one that goes on.

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::place::Place;
-use super::{Judge, seen, split};
+use super::{Judge, Target, path_of, seen, split};
 use crate::governance::Right;
 use crate::governance::hints::Birth;
 use crate::ids::{Epoch, Ino, VolumeId};
@@ -61,10 +61,57 @@ impl Judge<'_> {
         tops: &[Ino],
         cursor: &Bytes,
     ) -> Result<Result<(Vec<Ino>, Bytes), Refusal>, ViewError> {
-        split(self.search_records(epoch, tops, cursor))
+        let is_wanted = |place: &Place| {
+            let is_below = place.chains().into_iter().flat_map(|chain| &chain[1..]).any(|(dir, _)| tops.contains(dir));
+            is_below && self.allows(place, Right::Read)
+        };
+        split(self.search_records(epoch, cursor, &is_wanted))
     }
 
-    fn search_records(&self, epoch: Option<Epoch>, tops: &[Ino], cursor: &Bytes) -> Result<(Vec<Ino>, Bytes), Fail> {
+    /// A page of the paths of the directories that a policy closes because they have moved elsewhere. The cursor is as in
+    /// [`Judge::moved_below`].
+    ///
+    /// # Errors
+    /// The store failed. The inner error says that the caller is no governor.
+    pub fn moved_directories(
+        &self,
+        policy: &str,
+        cursor: &Bytes,
+    ) -> Result<Result<(Vec<String>, Bytes), Refusal>, ViewError> {
+        let is_wanted = |place: &Place| {
+            place.inode().kind == Kind::Directory
+                && !place.policies.contains(policy)
+                && place.moved.iter().any(|(ino, name)| *ino == place.target.ino && name == policy)
+        };
+        let find = || {
+            self.require_governor()?;
+            let (dirs, next) = self.search_records(None, cursor, &is_wanted)?;
+            let mut paths = Vec::new();
+            for ino in dirs {
+                if self.may_examine(None, ino)? {
+                    paths.push(path_of(self.view, self.volume, &Target { epoch: None, ino, name: None })?);
+                }
+            }
+            Ok::<_, Fail>((paths, next))
+        };
+        split(find())
+    }
+
+    /// The policies that an inode has only because it, or a directory above it, has moved elsewhere.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn moved_policies(&self, epoch: Option<Epoch>, ino: Ino) -> Result<Result<Vec<String>, Refusal>, ViewError> {
+        let of = |place: Place| place.attached().filter(|it| !place.policies.contains(*it)).map(String::from).collect();
+        split(self.place(epoch, ino).map(of))
+    }
+
+    fn search_records(
+        &self,
+        epoch: Option<Epoch>,
+        cursor: &Bytes,
+        is_wanted: &dyn Fn(&Place) -> bool,
+    ) -> Result<(Vec<Ino>, Bytes), Fail> {
         let all = keys::all_moves(self.space()?);
         let start = if all.contains(cursor) { cursor.clone() } else { all.start };
 
@@ -88,8 +135,7 @@ impl Judge<'_> {
             }
 
             let place = self.place(epoch, ino)?;
-            let is_below = place.chains().into_iter().flat_map(|chain| &chain[1..]).any(|(dir, _)| tops.contains(dir));
-            if is_below && place.has_moved && self.allows(&place, Right::Read) {
+            if place.has_moved && is_wanted(&place) {
                 found.push(ino);
             }
         }

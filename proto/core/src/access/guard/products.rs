@@ -14,9 +14,9 @@ use crate::ids::{Epoch, Ino, SpaceId};
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
-use crate::namespace::inode::{Dirent, Extent, Kind};
+use crate::namespace::inode::{Dirent, Extent, Inode, Kind};
 use crate::namespace::restrictions::{self, RestrictionSummary};
-use crate::namespace::{records, snapshot};
+use crate::namespace::{names, records, snapshot};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 use crate::{codec, keys};
@@ -73,6 +73,8 @@ pub struct UnreadProduct {
 type Page = (Vec<UnreadProduct>, Bytes);
 /// A path, and the position to go on from, which is 0 at the end.
 type HeirPage = (Option<String>, u64);
+/// Inodes with their directories, and the first number that was not examined.
+type ParentPage = (Vec<(Birth, Ino)>, Option<Ino>);
 
 impl Judge<'_> {
     /// A page of products. The first cursor is empty, and so is the one after the last page.
@@ -90,6 +92,48 @@ impl Judge<'_> {
     /// As [`Judge::products`].
     pub fn find_heir(&self, policy: &str, after: u64) -> Result<Result<HeirPage, Refusal>, ViewError> {
         split(self.search_heirs(policy, after))
+    }
+
+    /// A page of the linked inodes in these sorted inclusive ranges, each with every directory that has it.
+    ///
+    /// # Errors
+    /// As [`Judge::products`].
+    pub fn parents(&self, ranges: &[(Ino, Ino)]) -> Result<Result<ParentPage, Refusal>, ViewError> {
+        split(self.search_parents(ranges))
+    }
+
+    fn search_parents(&self, ranges: &[(Ino, Ino)]) -> Result<ParentPage, Fail> {
+        self.require_governor()?;
+        let layers = seen(self.view, self.volume, None)?;
+
+        let mut inodes: Vec<(Ino, Inode)> = Vec::new();
+        let mut next = None;
+        for &(first, last) in ranges.iter().filter(|(first, last)| first <= last) {
+            let range = keys::inode(self.volume, first)..keys::inode(self.volume, Ino(last.0.saturating_add(1)));
+            records::scan(&layers, range, |key, value| {
+                let (ino, _) = keys::ino_and_rest(key).map_err(|err| records::damaged(key, &err))?;
+                if inodes.len() == PAGE_ENTRIES {
+                    next = Some(ino);
+                    return Ok(ControlFlow::Break(()));
+                }
+                inodes.push((ino, records::born(key, value)?));
+                Ok(ControlFlow::Continue(()))
+            })?;
+            if next.is_some() {
+                break;
+            }
+        }
+
+        let mut found = Vec::new();
+        for (ino, inode) in inodes.into_iter().filter(|(_, inode)| inode.nlink > 0) {
+            let birth = Birth { ino, time: inode.btime };
+            if inode.kind == Kind::Directory || inode.nlink == 1 && inode.parent != Ino(0) {
+                found.push((birth, inode.parent));
+            } else {
+                found.extend(names::of_file(&layers, self.volume, ino, &inode)?.into_keys().map(|dir| (birth, dir)));
+            }
+        }
+        Ok((found, next))
     }
 
     fn search_heirs(&self, policy: &str, after: u64) -> Result<HeirPage, Fail> {
@@ -276,7 +320,7 @@ impl Judge<'_> {
     }
 
     /// A tenant's governor also searches the volumes that all tenants share.
-    fn require_governor(&self) -> Result<(), Refusal> {
+    pub(super) fn require_governor(&self) -> Result<(), Refusal> {
         if governs(self.subject.user, self.subject.user.tenant) {
             return Ok(());
         }
@@ -284,7 +328,7 @@ impl Judge<'_> {
         Err(Refusal::NotTrusted { why })
     }
 
-    fn may_examine(&self, epoch: Option<Epoch>, ino: Ino) -> Result<bool, ViewError> {
+    pub(super) fn may_examine(&self, epoch: Option<Epoch>, ino: Ino) -> Result<bool, ViewError> {
         Ok(governs(self.subject.user, self.subject.tenant)
             || self.inspect_at(epoch, ino)?.is_some_and(|found| found.readable))
     }
