@@ -50,6 +50,7 @@ use crate::meta::Failed;
 use crate::session::{Session, is_session_end};
 use crate::volume::Volume;
 use download::Contents;
+pub use download::Download;
 use erasure::ErasureCheck;
 use map::Map;
 use plan::Planner;
@@ -79,8 +80,8 @@ struct Handle {
     /// Whether one has been. Later reads do not wait for their reports.
     is_audited: AtomicBool,
     erasure: Mutex<ErasureCheck>,
-    /// At the open, or at the last [`File::confirm_download`].
-    contents: Mutex<Option<Contents>>,
+    /// At the open.
+    contents: Option<Contents>,
     /// Whether reads leave the atime as it is.
     keeps_atime: AtomicBool,
 }
@@ -226,7 +227,7 @@ impl File {
             Reported { failures: errors.failures, losses: errors.losses }
         };
         let page_losses = state.lock().errors.page_losses;
-        let contents = Mutex::new(state.cached_attr().as_ref().map(Contents::of));
+        let contents = state.cached_attr().as_ref().map(Contents::of);
         File {
             handle: Arc::new(Handle {
                 // An open file stays in its volume.

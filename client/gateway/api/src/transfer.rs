@@ -8,7 +8,7 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use http::{HeaderValue, Method, Response, StatusCode, header};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::{JoinError, JoinHandle};
-use weft_client::{Caller, Kind, Refusal, Resources, fs};
+use weft_client::{Caller, Download, Kind, Refusal, Resources, fs};
 use weft_listener::{for_caller, start_download};
 
 use crate::call::Call;
@@ -113,10 +113,11 @@ pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str, hash: Opt
     let sent = if call.head.method == Method::HEAD { 0..0 } else { start..end };
     let pieces = read_ahead(sent.step_by(DOWNLOAD_PIECE_BYTES as usize).map(read), &SPARE_PIECES);
     // A slow client takes a piece long after it was read.
-    let source = (file.handle().clone(), path.to_string());
-    let pieces = pieces.and_then(move |piece| {
-        let (file, path) = source.clone();
-        async move { file.confirm_download().await.map(|()| piece).map_err(|cause| fs::Error::new(path, cause)) }
+    let state = (pieces.boxed(), Download::new(file.handle().clone(), start..end), path.to_string());
+    let pieces = stream::try_unfold(state, |(mut pieces, mut download, path)| async move {
+        let Some(piece) = pieces.try_next().await? else { return Ok(None) };
+        download.confirm(std::slice::from_ref(&piece)).await.map_err(|cause| fs::Error::new(&path, cause))?;
+        Ok(Some((piece, (pieces, download, path))))
     });
     let body = start_download(for_caller(caller.clone(), path.into(), pieces.boxed())).await?;
 

@@ -9,7 +9,7 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use s3s::dto::{ETag, ETagCondition, StreamingBlob, Timestamp};
 use s3s::{Body, S3Result, s3_error};
-use weft_client::{Attr, Caller, Error, File, Kind};
+use weft_client::{Attr, Caller, Download, Error, File, Kind};
 
 use crate::bucket::Bucket;
 use crate::checksum::{Algorithm, Checksums};
@@ -175,24 +175,26 @@ pub(crate) async fn checksum_of(ranges: &[(File, Range<u64>)], algorithm: Algori
 
 /// A range of a file. Fails if a writer on a mount has truncated or overwritten it meanwhile.
 pub(crate) fn pieces(file: File, range: Range<u64>, audit: Audit) -> impl Stream<Item = Result<Bytes, Error>> + Send {
-    let reads = stream::try_unfold((file, range, audit), async |(file, left, audit): (File, Range<u64>, Audit)| {
-        let len = (left.end - left.start).min(PIECE_BYTES);
-        if len == 0 {
-            return Ok(None);
-        }
-
-        let parts = match audit {
-            Audit::Read => {
-                let parts = file.read_parts(left.start, len as usize).await?;
-                file.confirm_download().await?;
-                parts
+    let state = (Download::new(file.clone(), range.clone()), file, range, audit);
+    let reads =
+        stream::try_unfold(state, async |(mut download, file, left, audit): (Download, File, Range<u64>, Audit)| {
+            let len = (left.end - left.start).min(PIECE_BYTES);
+            if len == 0 {
+                return Ok(None);
             }
-            Audit::OpenOnly => vec![file.read_metadata_at(left.start, len as usize).await?],
-        };
-        if parts.iter().map(|part| part.len() as u64).sum::<u64>() < len {
-            return Err(Error::Local { what: "cannot read the object", why: "it was truncated meanwhile".into() });
-        }
-        Ok(Some((stream::iter(parts.into_iter().map(Ok)), (file, left.start + len..left.end, audit))))
-    });
+
+            let parts = match audit {
+                Audit::Read => {
+                    let parts = file.read_parts(left.start, len as usize).await?;
+                    download.confirm(&parts).await?;
+                    parts
+                }
+                Audit::OpenOnly => vec![file.read_metadata_at(left.start, len as usize).await?],
+            };
+            if parts.iter().map(|part| part.len() as u64).sum::<u64>() < len {
+                return Err(Error::Local { what: "cannot read the object", why: "it was truncated meanwhile".into() });
+            }
+            Ok(Some((stream::iter(parts.into_iter().map(Ok)), (download, file, left.start + len..left.end, audit))))
+        });
     reads.try_flatten()
 }

@@ -25,14 +25,14 @@ def until(condition):
         time.sleep(0.05)
 
 
-@pytest.mark.parametrize("mode", ["wb", "r+b", "ab"])
-def test_a_download_has_one_state_of_a_file_or_fails(s3, bucket, mounted, mode):
+@pytest.mark.parametrize(("mode", "more"), [("wb", 0), ("r+b", 0), ("r+b", 4096), ("ab", 0)])
+def test_a_download_has_one_state_of_a_file_or_fails(s3, bucket, mounted, mode, more):
     old = b"o" * (48 << 20)
     s3.put_object(Bucket=bucket, Key="checkpoint", Body=old)
     body = s3.get_object(Bucket=bucket, Key="checkpoint")["Body"]
     start = body.read(1 << 20)
     with open(mounted / "checkpoint", mode) as file:
-        file.write(b"n" * len(old))
+        file.write(b"n" * (len(old) + more))
 
     if mode == "ab":
         assert start + body.read() == old

@@ -189,12 +189,17 @@ pub(crate) async fn raw(Extension(user): Extension<User>, Extension(fs): Extensi
         (CONTENT_LENGTH, size.to_string()),
     ];
 
-    let pieces = futures::stream::try_unfold((file, path.clone(), 0), move |(mut file, path, offset)| async move {
+    let state = (weft_client::Download::new(file.handle().clone(), 0..size), file, path.clone(), 0);
+    let pieces = futures::stream::try_unfold(state, move |(mut download, mut file, path, offset)| async move {
+        if offset == size {
+            return Ok(None);
+        }
+
         let piece = file.read_at(offset, PIECE_BYTES.min(size - offset) as usize).await?;
-        file.handle().confirm_download().await.map_err(|cause| fs::Error::new(&path, cause))?;
+        download.confirm(std::slice::from_ref(&piece)).await.map_err(|cause| fs::Error::new(&path, cause))?;
 
         let next = offset + piece.len() as u64;
-        Ok::<_, fs::Error>((next > offset).then_some((piece, (file, path, next))))
+        Ok::<_, fs::Error>((next > offset).then_some((piece, (download, file, path, next))))
     });
     let pieces = match user.caller {
         Some(caller) => for_caller(caller, path.clone(), pieces.boxed()),
