@@ -25,7 +25,7 @@ pub(super) fn own_cred(client: &Client) -> Cred {
 /// For removing other users' expired uploads: root's if the credential lists them, whichever user runs the process.
 pub(super) fn cleaning_cred(client: &Client, own: &Cred) -> Cred {
     let root = Cred { umask: own.umask, ..Cred::root() };
-    let may_be_root = client.is_authenticated() && client.effective_cred(&root).is_ok_and(|cred| cred.uid == 0);
+    let may_be_root = client.effective_cred(&root).is_ok_and(|cred| cred.uid == 0);
     if may_be_root { root } else { own.clone() }
 }
 
