@@ -5,7 +5,7 @@ use weft_core::entry::Cred;
 pub use weft_core::governance::Governing;
 use weft_core::governance::hints::Birth;
 use weft_core::governance::{GovernAnswer, GovernAsk, VolumeAsk, governs};
-use weft_core::ids::Ino;
+use weft_core::ids::{Ino, VolumeId};
 pub use weft_core::namespace::restrictions::Inherited;
 
 use crate::client::Client;
@@ -48,6 +48,19 @@ impl Client {
             Err(error) if is_too_new(&error) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
+    }
+
+    /// The inodes that have moved under a policy since its last complete search. For its governors.
+    pub async fn arrivals(&self, policy: &str) -> Result<Vec<(VolumeId, Birth)>> {
+        let mut all = Vec::new();
+        let mut cursor = Some(0);
+        while let Some(after) = cursor {
+            let answer = self.ask(GovernAsk::Arrivals { policy: policy.into(), after }).await?;
+            let GovernAnswer::Arrivals { list, next } = answer else { return Err(unexpected()) };
+            all.extend(list);
+            cursor = next;
+        }
+        Ok(all)
     }
 
     /// A text that changes with each [unindexed result](weft_core::governance::unindexed), and differs between
@@ -173,8 +186,8 @@ impl Volume {
         }
     }
 
-    /// Takes a page from the start of these sorted inclusive ranges, and returns its inodes, each with every directory
-    /// that has it. For governors. Needs feature level 12.
+    /// Takes a page from the start of these sorted inclusive ranges, and returns its inodes, as in
+    /// [`weft_core::access::guard::Judge::parents`]. For governors. Needs feature level 12.
     pub async fn take_parents(&self, cred: &Cred, ranges: &mut Vec<(Ino, Ino)>) -> Result<Vec<(Birth, Ino)>> {
         let asked = ranges.len().min(MAX_ASKED);
         let answer = self.ask(cred, VolumeAsk::Parents(ranges[..asked].to_vec())).await?;

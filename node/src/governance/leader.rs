@@ -148,6 +148,14 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
         }
         GovernAsk::NameGrantees { uids, gids } => governance::grantees::names(view, caller.as_ref(), &uids, &gids),
         GovernAsk::SearchProgress => search_progress(view, caller.as_ref()),
+        GovernAsk::Arrivals { policy, after } => {
+            let tenant = governance::rules(view).map_err(failed)?.policy(&policy).map(|known| known.tenant);
+            if !caller.is_none_or(|user| tenant.is_some_and(|tenant| governs(&user, tenant))) {
+                return Err(Refusal::Denied);
+            }
+            governance::uncovered::arrivals(view, &policy, after)
+                .map(|(list, next)| GovernAnswer::Arrivals { list, next })
+        }
         GovernAsk::Unindexed => {
             group.level()?.require(FeatureLevel::REFERENCES)?;
             governance::unindexed::count(view).map(GovernAnswer::Unindexed)

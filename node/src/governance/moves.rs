@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior};
-use weft_core::access::guard::{Arrival, MoveSearch};
+use weft_core::access::guard::{Arrivals, MoveSearch};
 use weft_core::entry::Command;
 use weft_core::governance::{Change, GovernAnswer, GovernAsk};
 use weft_core::ids::{GroupId, SpaceId, VolumeId};
@@ -129,7 +129,10 @@ async fn follow(enforcer: &Enforcer, group: &Arc<Group>, space: SpaceId) -> Resu
 }
 
 /// Asks for the searches for derived data. The moves stay in the queue until then, so no crash or outage loses one.
-async fn ask_for_searches(enforcer: &Enforcer, mut entered: BTreeMap<String, Arrival>) -> Result<(), Refusal> {
+async fn ask_for_searches(
+    enforcer: &Enforcer,
+    mut entered: BTreeMap<(String, VolumeId), Arrivals>,
+) -> Result<(), Refusal> {
     if entered.is_empty() {
         return Ok(());
     }
@@ -138,14 +141,10 @@ async fn ask_for_searches(enforcer: &Enforcer, mut entered: BTreeMap<String, Arr
     let GovernAnswer::StrictPolicies(strict) = enforcer.reporter.ask(GovernAsk::StrictPolicies).await? else {
         return Err(Refusal::NotServed { what: "the list of strict policies".into() });
     };
-    entered.retain(|policy, _| strict.contains(policy));
+    entered.retain(|(policy, _), _| strict.contains(policy));
 
-    for (policy, arrival) in entered {
-        let search = match arrival {
-            Arrival::Routine => Change::DeferSearch { policy },
-            _ => Change::MarkUncovered { policy },
-        };
-        enforcer.reporter.change(search).await?;
+    for ((policy, volume), Arrivals { inodes, has_tree, .. }) in entered {
+        enforcer.reporter.change(Change::NoteArrivals { policy, volume, inodes, is_deferred: !has_tree }).await?;
     }
     Ok(())
 }

@@ -320,6 +320,7 @@ impl SiteCommand {
                     | Change::NoteHandOver { .. }
                     | Change::MarkCovered { .. }
                     | Change::DeferSearch { .. }
+                    | Change::NoteArrivals { .. }
                     | Change::NoteDoubts { .. }
                     | Change::NoteUnindexed
                     | Change::NoteInherited { .. },

@@ -117,10 +117,21 @@ fn moving_a_file_under_a_strict_policy_closes_all_that_was_made_from_it() {
          weft dataset publish weft:/v/open/dir/file /single; weft dataset publish weft:/v/open /tree
          weft model publish file /named --input /v/open/dir/file; weft model publish file /above --input /v/open
          weft dataset publish weft:/v/open/stayed /beside; weft dataset publish weft:/v/open/early /early
+         weft volume clone v@s clone; weft dataset publish weft:/clone/open/dir /cloned
+         weft put -q -r t /v/new; weft dataset publish weft:/v/new/file /gone; weft dataset publish weft:/v/new/dir/file /in
+         weft mv /v/new/file /v/secret/a; weft mv /v/new/dir /v/secret/b; weft rm -r /v/secret/{a,b}
          weft mv /v/open/dir/file /v/secret; weft mv /v/open/early /v/later",
     );
 
-    let results = ["/single/1/file", "/tree/1/stayed", "/named/1/file", "/above/1/file"];
+    let results = [
+        "/single/1/file",
+        "/tree/1/stayed",
+        "/named/1/file",
+        "/above/1/file",
+        "/cloned/1/file",
+        "/gone/1/file",
+        "/in/1/file",
+    ];
     wait_for("the search", || results.iter().all(|path| is_denied(&admin, path)));
     admin.run("weft cat /beside/1/stayed /early/1/early --credential intern");
 

@@ -120,6 +120,8 @@ struct Graph<'a> {
     index: BTreeMap<Key, Vec<usize>>,
     tops: BTreeMap<VolumeId, VolumePaths>,
     places: BTreeMap<Birth, Vec<Place>>,
+    /// What has moved under the policy since its last complete search.
+    arrivals: BTreeSet<(Birth, VolumeId)>,
     /// By the birth of the volumes' root.
     governed_files: BTreeMap<String, Vec<GovernedFiles>>,
     /// Loaded for the first input that needs it.
@@ -154,6 +156,7 @@ pub(super) fn find<'a>(
             index: BTreeMap::new(),
             tops: BTreeMap::new(),
             places: BTreeMap::new(),
+            arrivals: BTreeSet::new(),
             governed_files: BTreeMap::new(),
             names: OnceLock::new(),
         };
@@ -206,6 +209,10 @@ impl Graph<'_> {
             }
         }
 
+        match fs.client().arrivals(self.policy).await {
+            Ok(all) => self.arrivals.extend(all.into_iter().map(|(volume, inode)| (inode, volume))),
+            Err(error) => problems.push(format!("the data that has just moved was not examined: {error}")),
+        }
         problems.extend(Box::pin(self.locate_origins(&volumes)).await);
         Ok(problems)
     }
@@ -403,8 +410,11 @@ impl Graph<'_> {
 
     /// The paths stand in for the servers in a dry run, before the policy is strict or attached.
     fn governs(&self, path: &str, governing: &Governing) -> bool {
+        self.decides(governing) || self.attached.iter().any(|top| is_within(path, top))
+    }
+
+    fn decides(&self, governing: &Governing) -> bool {
         governing.attached.iter().chain(&governing.strict).any(|name| name == self.policy)
-            || self.attached.iter().any(|top| is_within(path, top))
     }
 
     /// Also if it was lifted.

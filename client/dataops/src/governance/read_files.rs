@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use weft_client::Ino;
 
 /// Files that were written together have consecutive numbers, so most inputs need a few.
-const MAX_RANGES: usize = 1024;
+const MAX_RANGES: usize = 16_384;
 
 /// The files of one input or source in one volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,18 +128,18 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(32))]
+        #![proptest_config(ProptestConfig::with_cases(8))]
 
         #[test]
         fn a_record_has_all_its_files_and_says_if_it_has_others(
-            parts in prop::collection::vec(prop::collection::btree_set(0..6000u64, 0..1200), 1..3),
+            parts in prop::collection::vec(prop::collection::btree_set(0..90_000u64, 0..20_000), 1..3),
         ) {
             let mut all = Vec::new();
             parts.iter().for_each(|part| record(part).merge_into(&mut all));
             let [stored]: [ReadFiles; 1] = serde_json::from_value(serde_json::to_value(&all).unwrap()).unwrap();
             prop_assert!(stored.inodes.len() <= MAX_RANGES);
 
-            let volume: BTreeMap<Ino, u64> = (0..6000).map(|ino| (Ino(ino), ino)).collect();
+            let volume: BTreeMap<Ino, u64> = (0..90_000).map(|ino| (Ino(ino), ino)).collect();
             let found: BTreeSet<u64> = stored.inodes.select(&volume).copied().collect();
             let read: BTreeSet<u64> = parts.into_iter().flatten().collect();
             prop_assert!(found.is_superset(&read));

@@ -127,6 +127,8 @@ pub enum Change {
     NoteInherited { volume: VolumeId, policy: String },
     /// As `MarkUncovered`, if open results are unlikely: the status does not report it.
     DeferSearch { policy: String },
+    /// As `MarkUncovered` or `DeferSearch`, since these inodes have moved under the policy. Nodes only.
+    NoteArrivals { policy: String, volume: VolumeId, inodes: Vec<super::hints::Birth>, is_deferred: bool },
     /// Notes the [results](super::doubts) that a search has left open. Governors only; needs feature level 12.
     NoteDoubts { policy: String, fingerprint: u64 },
     /// Counts an [unindexed result](super::unindexed). Needs feature level 12.
@@ -225,6 +227,10 @@ pub(crate) fn apply_from(
                 Change::DeferSearch { .. } => uncovered::defer(cx.out, policy)?,
                 _ => uncovered::mark(cx.out, policy)?,
             }
+        }
+        Change::NoteArrivals { .. } if by.0 != 0 => return Err(Refusal::NotPermitted.into()),
+        Change::NoteArrivals { policy, volume, inodes, is_deferred } => {
+            uncovered::note_arrivals(cx.out, policy, *volume, inodes, *is_deferred)?;
         }
         Change::MarkCovered { policy, events } => {
             let tenant = cx.policy(policy)?.tenant;

@@ -89,6 +89,8 @@ pub enum GovernAsk {
     StrictPolicies,
     /// `SearchProgress`, of the strict policies that the caller sees. Nodes before feature level 12 lack it.
     SearchProgress,
+    /// `Arrivals`; see [`super::uncovered::arrivals`]. For the policy's governors. Needs feature level 12.
+    Arrivals { policy: String, after: u64 },
     /// `Unindexed`. Needs feature level 12.
     Unindexed,
     /// `Uncovered`: those that the caller sees. Nodes before feature level 12 lack it.
@@ -363,6 +365,8 @@ pub enum GovernAnswer {
     StrictPolicies(Vec<String>),
     /// By policy; see [`super::uncovered::progress`].
     SearchProgress(Vec<(String, (u64, u64))>),
+    /// For [`GovernAsk::Arrivals`].
+    Arrivals { list: Vec<(VolumeId, Birth)>, next: Option<u64> },
     /// See [`super::unindexed`].
     Unindexed(u64),
     /// `None` for a directory that needs the usual queries.

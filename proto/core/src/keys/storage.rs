@@ -110,6 +110,11 @@ pub(crate) fn site_group_gid(gid: u32) -> Bytes {
     Key::of(SITE).u8(180).u32(gid).done()
 }
 
+/// The inodes whose moves under a policy have caused one of its requests for a search.
+pub(crate) fn site_arrivals(policy: &str, event: u64) -> Bytes {
+    Key::of(SITE).u8(177).name(policy.as_bytes()).u8(3).u64(event).done()
+}
+
 /// The results that the last searches have left open.
 pub(crate) fn site_doubts(policy: &str) -> Bytes {
     Key::of(SITE).u8(177).name(policy.as_bytes()).u8(2).done()

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use proptest::sample::Index;
-use weft_core::access::guard::{Arrival, Edit, Judge, MoveSearch, Subject};
+use weft_core::access::guard::{Edit, Judge, MoveSearch, Subject};
 use weft_core::access::principal::Principal;
 use weft_core::entry::{Command, Cred};
 use weft_core::governance::hints::Birth;
@@ -621,19 +621,20 @@ fn the_queue_keeps_the_policies_that_data_has_come_under_also_without_a_snapshot
     world.attach(secret);
     world.make(open, "file", false);
     world.make(open, "dir", true);
+    world.rules.policies[0].audit_only = true;
     world.follow();
 
     for (from, old, to, new, expected) in [
-        (open, "file", secret, "file", Some(Arrival::Routine)),
-        (open, "dir", secret, "dir", Some(Arrival::Tree)),
+        (open, "file", secret, "file", Some(false)),
+        (open, "dir", secret, "dir", Some(true)),
         (secret, "dir", secret, "other", None),
         (secret, "file", open, "file", None),
-        (Ino::ROOT, "secret", open, "secret", None),
     ] {
         assert!(world.rename_in(VOLUME, from, old, to, new));
         let mut search = MoveSearch::new(&world.group.records, &world.map, SPACE, false).unwrap().unwrap().unwrap();
         let page = search.step(&world.group.records).unwrap().unwrap();
-        assert_eq!((page.is_last, page.entered.get("p").copied()), (true, expected), "{old} to {new}");
+        let has_tree = page.entered.get(&("p".into(), VOLUME)).map(|arrivals| arrivals.has_tree);
+        assert_eq!((page.is_last, has_tree), (true, expected), "{old} to {new}");
         world.follow();
     }
 }

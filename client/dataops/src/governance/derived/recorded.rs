@@ -110,6 +110,7 @@ impl Graph<'_> {
             let products = prefer(self.get(Key::Birth(dir)), |at| self.nodes[*at].volume.name == origin.volume);
             is_missing |= products.is_empty() && origin.versions.contains(&dir.to_string());
             found.extend(products.into_iter().map(Source::Node));
+            is_governed |= self.has_arrived(dir, &origin.volume);
 
             let places: Vec<&Place> = self.places.get(&dir).into_iter().flatten().collect();
             is_missing |= places.is_empty() && has_policy_below;

@@ -73,7 +73,7 @@ pub use ledger::{
 pub use lift::LiftAsk;
 pub use locate::{DirLookup, Junction, Junctions, VisiblePath};
 pub use locks::LockRights;
-pub use move_search::{Arrival, MovePage, MoveSearch};
+pub use move_search::{Arrivals, MovePage, MoveSearch};
 pub use open_files::check_open_file;
 pub use paths::{attachments, byte_quota, is_ledger, path_of};
 pub use products::{COPY_XATTR_PREFIX, Product, UnreadProduct};

@@ -18,7 +18,7 @@ use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
 use crate::namespace::bindings::{Binding, Bindings};
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
-use crate::namespace::inode::{Dirent, Kind};
+use crate::namespace::inode::{Dirent, Inode, Kind};
 use crate::namespace::moves::{self, MoveStep, MoveSummary, QueuedMove};
 use crate::namespace::records::{self, damaged};
 use crate::namespace::restrictions::MAX_BATCH;
@@ -59,20 +59,20 @@ pub struct MovePage {
     pub steps: Vec<Step>,
     /// The trees whose policies those change in copies.
     pub changed: Vec<Ino>,
-    /// The policies under which data has come. If they are strict, their searches must be asked for before `steps`.
-    pub entered: BTreeMap<String, Arrival>,
+    /// By policy and volume. If a policy is strict, its search must be asked for before `steps`.
+    pub entered: BTreeMap<(String, VolumeId), Arrivals>,
     /// The round is over.
     pub is_last: bool,
 }
 
-/// How likely it is that data which has come under a policy has open results.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// The inodes that have moved under a policy.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Arrival {
-    /// A file, as jobs move each one that they write, or anything whose former place is unknown.
-    Routine,
-    /// A directory from outside the policy.
-    Tree,
+pub struct Arrivals {
+    /// Some may be unlinked by now.
+    pub inodes: Vec<Birth>,
+    /// One is a directory from outside the policy. Files are routine, since jobs move each one that they write.
+    pub has_tree: bool,
 }
 
 enum Task {
@@ -184,19 +184,21 @@ impl MoveSearch {
         split(self.read_page(view, volume))
     }
 
-    fn entered(&self, view: &dyn View) -> Result<BTreeMap<String, Arrival>, Fail> {
+    fn entered(&self, view: &dyn View) -> Result<BTreeMap<(String, VolumeId), Arrivals>, Fail> {
         let volumes: BTreeSet<VolumeId> = machine::volume_list(view)?.into_iter().map(|(volume, _)| volume).collect();
-        let mut found = BTreeMap::new();
+        let mut found = BTreeMap::<_, Arrivals>::new();
         for entries in self.entries.chunk_by(|a, b| a.volume == b.volume).filter(|it| volumes.contains(&it[0].volume)) {
             let volume = entries[0].volume;
             let nobody = Nobody::of(view, volume)?;
             let judge = nobody.judge(view, volume).with_cache(&self.cache);
 
             for entry in entries {
-                let (policies, arrival) = gained(&judge, entry)?;
+                let Some(inode) = records::inode_if(&seen(view, volume, None)?, volume, entry.ino)? else { continue };
+                let (policies, is_tree) = gained(&judge, entry, &inode)?;
                 for policy in policies {
-                    let known = found.entry(policy).or_insert(arrival);
-                    *known = arrival.max(*known);
+                    let arrivals = found.entry((policy, volume)).or_default();
+                    arrivals.inodes.push(Birth { ino: entry.ino, time: inode.btime });
+                    arrivals.has_tree |= is_tree;
                 }
             }
         }
@@ -318,18 +320,15 @@ fn has_other_policies(judge: &Judge<'_>, recorder: &Recorder<'_>, entry: &Queued
     Ok(!place.ways.is_empty() || recorder.sources_of_place(&place)? != before)
 }
 
-/// The policies that a queued inode has got from a new name.
-fn gained(judge: &Judge<'_>, entry: &QueuedMove) -> Result<(Policies, Arrival), Fail> {
+/// The policies that a queued inode has got from a new name, and whether it is a directory that surely lacked them.
+fn gained(judge: &Judge<'_>, entry: &QueuedMove, inode: &Inode) -> Result<(Policies, bool), Fail> {
     let layers = seen(judge.view, judge.volume, None)?;
-    let linked = |ino| Ok::<_, Fail>(records::inode_if(&layers, judge.volume, ino)?.filter(|inode| inode.nlink > 0));
-    let none = (Policies::new(), Arrival::Routine);
-    let Some(inode) = linked(entry.ino)? else { return Ok(none) };
+    let Some(dir) = records::inode_if(&layers, judge.volume, inode.parent)? else { return Ok(Default::default()) };
 
     let is_dir = inode.kind == Kind::Directory;
     // A version comes from the staging directory of its own ledger.
-    let is_version = is_dir && linked(inode.parent)?.is_some_and(|parent| parent.flags().has(Flags::LEDGER));
-    if is_version || is_dir && entry.last_name.is_none() {
-        return Ok(none);
+    if is_dir && (dir.flags().has(Flags::LEDGER) || entry.last_name.is_none()) {
+        return Ok(Default::default());
     }
 
     let of = |place: &Place| place.deciding(Right::Read).into_iter().map(String::from).collect::<Policies>();
@@ -346,9 +345,9 @@ fn gained(judge: &Judge<'_>, entry: &QueuedMove) -> Result<(Policies, Arrival), 
     match &entry.from {
         Some((dir, name)) if records::inode_if(&layers, judge.volume, *dir)?.is_some() => {
             let before = of(&judge.entry(&judge.place(None, *dir)?, name)?);
-            Ok((&now - &before, if is_dir { Arrival::Tree } else { Arrival::Routine }))
+            Ok((&now - &before, is_dir))
         }
-        _ => Ok((now, Arrival::Routine)),
+        _ => Ok((now, false)),
     }
 }
 
