@@ -3,6 +3,7 @@
 mod appends;
 mod clones;
 mod differences;
+mod downloads;
 mod example;
 mod expiry;
 mod faults;

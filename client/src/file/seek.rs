@@ -1,5 +1,6 @@
-//! `SEEK_DATA` and `SEEK_HOLE`, for copying sparse files.
+//! Walks over a file's extent map: `SEEK_DATA` and `SEEK_HOLE`, for copying sparse files, and a fingerprint of a range.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use weft_core::entry::Cred;
@@ -18,56 +19,54 @@ impl FileState {
         self.session.check()?;
         self.revalidate(cred).await?;
 
+        let size = self.lock().size();
         let mut at = offset;
-        let mut loads = 0;
-        loop {
-            let step = {
-                let inner = self.lock();
-                let size = inner.size();
-                if at >= size {
-                    return Ok((hole && offset < size).then_some(size));
+        while at < size {
+            for (part, source) in self.first_sources(cred, Span { start: at, end: size }).await? {
+                if matches!(source, Source::Zero) == hole {
+                    return Ok(Some(part.start));
                 }
-                inner.step(Span { start: at, end: size }, hole)
-            };
-
-            match step {
-                Step::Found(found) => return Ok(Some(found)),
-                Step::Passed(end) => {
-                    at = end;
-                    loads = 0;
-                }
-                Step::Unknown if loads == MAX_MAP_FETCHES => {
-                    let why = "cannot seek in the file: its extent map changes too fast".into();
-                    return Err(Error::Refused(Refusal::Unknown { why }));
-                }
-                Step::Unknown => {
-                    loads += 1;
-                    self.load_map(cred, at).await?;
-                }
+                at = part.end;
             }
         }
+        Ok((hole && offset < size).then_some(size))
+    }
+
+    /// A hash of where the bytes of a span are stored. Chunks never change, so an equal hash means equal bytes.
+    pub(super) async fn fingerprint(self: &Arc<Self>, cred: &Cred, mut span: Span) -> Result<u64> {
+        let mut hasher = DefaultHasher::new();
+        while !span.is_empty() {
+            for (part, source) in self.first_sources(cred, span).await? {
+                match source {
+                    Source::Zero => {}
+                    Source::Bytes(bytes) => (part.start, bytes).hash(&mut hasher),
+                    Source::Chunk { place, at, .. } => (part.start, part.end, place.chunk, at).hash(&mut hasher),
+                }
+                span.start = part.end;
+            }
+        }
+        Ok(hasher.finish())
+    }
+
+    /// The sources of a span from its start, as far as one page of the extent map reaches.
+    async fn first_sources(self: &Arc<Self>, cred: &Cred, span: Span) -> Result<Vec<(Span, Source)>> {
+        for _ in 0..MAX_MAP_FETCHES {
+            let cached = self.lock().cached_sources(span);
+            if let Some(sources) = cached {
+                return Ok(sources);
+            }
+            self.load_map(cred, span.start).await?;
+        }
+        let why = "cannot read the file: its extent map changes too fast".into();
+        Err(Error::Refused(Refusal::Unknown { why }))
     }
 }
 
-enum Step {
-    Found(u64),
-    /// No match before this offset.
-    Passed(u64),
-    /// The extent map must be fetched first.
-    Unknown,
-}
-
 impl Inner {
-    fn step(&self, span: Span, hole: bool) -> Step {
-        let (sources, end) = match self.sources(span) {
-            Ok(sources) => (sources, span.end),
-            Err(from) if from > span.start => match self.sources(Span { start: span.start, end: from }) {
-                Ok(sources) => (sources, from),
-                Err(_) => return Step::Unknown,
-            },
-            Err(_) => return Step::Unknown,
-        };
-        let found = sources.iter().find(|(_, source)| matches!(source, Source::Zero) == hole);
-        found.map_or(Step::Passed(end), |(part, _)| Step::Found(part.start))
+    fn cached_sources(&self, span: Span) -> Option<Vec<(Span, Source)>> {
+        match self.sources(span) {
+            Err(end) if end > span.start => self.sources(Span { end, ..span }).ok(),
+            all => all.ok(),
+        }
     }
 }
