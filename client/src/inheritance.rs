@@ -162,6 +162,22 @@ impl Volume {
         self.ask_names(cred, |cursor| VolumeAsk::MovedDirectories { policy: policy.into(), cursor }).await
     }
 
+    /// The inodes that this volume has or has had, and that have moved under a policy in any state of it while a copy
+    /// had them. For governors. Needs feature level 12.
+    pub async fn moved_inodes(&self, cred: &Cred, policy: &str) -> Result<Vec<Birth>> {
+        let mut all = Vec::new();
+        let mut cursor = Bytes::new();
+        loop {
+            let ask = VolumeAsk::MovedInodes { policy: policy.into(), cursor };
+            let GovernAnswer::Births { list, next } = self.ask(cred, ask).await? else { return Err(unexpected()) };
+            all.extend(list);
+            if next.is_empty() {
+                return Ok(all);
+            }
+            cursor = next;
+        }
+    }
+
     /// The policies that an inode has only from such a move, of itself or of a directory above it.
     pub async fn moved_policies(&self, cred: &Cred, ino: Ino) -> Result<Vec<String>> {
         let epoch = Some(self.epoch()).filter(|epoch| epoch.0 != 0);
@@ -194,8 +210,10 @@ impl Volume {
         let GovernAnswer::Parents { list, next } = answer else { return Err(unexpected()) };
 
         ranges.drain(..next.map_or(asked, |next| ranges.partition_point(|(_, last)| *last < next)));
-        if let (Some(next), Some((first, _))) = (next, ranges.first_mut()) {
-            *first = next;
+        if let Some(next) = next
+            && let Some(range) = ranges.first_mut()
+        {
+            range.0 = next;
         }
         Ok(list)
     }

@@ -114,25 +114,30 @@ fn parse_points(table: &[u8]) -> Vec<PathBuf> {
     found
 }
 
-/// What has policies in a local input: itself, and below it the readable directories and the files with several links.
-pub(crate) async fn governed_paths(top: &Path) -> Result<Vec<PathBuf>> {
+/// What can be read in a local input.
+#[derive(Default)]
+pub(crate) struct InputPaths {
+    /// What has policies of its own: the input itself, its directories, and its files with several links.
+    pub(crate) governed: Vec<PathBuf>,
+    /// Its other files.
+    pub(crate) files: Vec<PathBuf>,
+}
+
+pub(crate) async fn input_paths(top: &Path) -> Result<InputPaths> {
     let top = top.to_path_buf();
     blocking(move || {
-        let mut found = vec![top.clone()];
+        let mut found = InputPaths { governed: vec![top.clone()], files: Vec::new() };
         let mut left = vec![top.clone()];
         while let Some(dir) = left.pop() {
             let skipped = [ErrorKind::PermissionDenied, ErrorKind::NotFound, ErrorKind::NotADirectory];
-            match directories_and_links(&dir) {
+            match found.add_files(&dir) {
                 Err(error) if skipped.contains(&error.kind()) => continue,
                 Err(source) => return Err(Error::Local { path: dir, source }),
-                Ok((dirs, links)) => {
-                    left.extend(dirs);
-                    found.extend(links);
-                }
+                Ok(dirs) => left.extend(dirs),
             }
 
             if dir != top {
-                found.push(dir);
+                found.governed.push(dir);
             }
         }
         Ok(found)
@@ -140,17 +145,23 @@ pub(crate) async fn governed_paths(top: &Path) -> Result<Vec<PathBuf>> {
     .await
 }
 
-fn directories_and_links(dir: &Path) -> io::Result<(Vec<PathBuf>, Vec<PathBuf>)> {
-    let (mut dirs, mut links) = (Vec::new(), Vec::new());
-    for entry in dir.read_dir()? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            dirs.push(entry.path());
-        } else if entry.metadata().is_ok_and(|file| file.is_file() && file.nlink() > 1) {
-            links.push(entry.path());
+impl InputPaths {
+    /// Adds the files of a directory, and returns its subdirectories.
+    fn add_files(&mut self, dir: &Path) -> io::Result<Vec<PathBuf>> {
+        let mut dirs = Vec::new();
+        for entry in dir.read_dir()? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                dirs.push(entry.path());
+            } else if let Ok(file) = entry.metadata()
+                && file.is_file()
+            {
+                let list = if file.nlink() > 1 { &mut self.governed } else { &mut self.files };
+                list.push(entry.path());
+            }
         }
+        Ok(dirs)
     }
-    Ok((dirs, links))
 }
 
 fn check_not_strict(path: &Path) -> Result<()> {

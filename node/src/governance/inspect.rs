@@ -127,6 +127,11 @@ impl Request<'_> {
                 let (list, next) = group.query(|view| self.judging(view, cred, find)).await??;
                 Ok(GovernAnswer::Names { list, next })
             }
+            VolumeAsk::MovedInodes { policy, cursor } => {
+                let find = |judge: &mut Judge<'_>| judge.moved_inodes(&policy, &cursor);
+                let (list, next) = group.query(|view| self.judging(view, cred, find)).await??;
+                Ok(GovernAnswer::Births { list, next })
+            }
             VolumeAsk::MovedPolicies { epoch, ino } => {
                 let find = |judge: &mut Judge<'_>| judge.moved_policies(epoch, ino);
                 let list = group.read(|view| self.judging(view, cred, find)).await??;

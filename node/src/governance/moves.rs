@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior};
-use weft_core::access::guard::{Arrivals, MoveSearch};
+use weft_core::access::guard::{Arrivals, MovePage, MoveSearch};
 use weft_core::entry::Command;
 use weft_core::governance::{Change, GovernAnswer, GovernAsk};
 use weft_core::ids::{GroupId, SpaceId, VolumeId};
@@ -108,24 +108,54 @@ async fn follow(enforcer: &Enforcer, group: &Arc<Group>, space: SpaceId) -> Resu
             return Ok(());
         };
 
-        loop {
-            let page = group.query(|view| search.step(view)).await??;
-            Box::pin(ask_for_searches(enforcer, page.entered)).await?;
-            for step in page.steps {
-                group.propose(None, Command::Step(step)).await?;
-            }
-            recall_within(group, space, page.changed);
-            if page.is_last {
-                break;
-            }
-            tokio::task::yield_now().await;
+        let last = close_copies(group, space, &mut search).await?;
+        if let Err(refusal) = Box::pin(ask_for_searches(enforcer, last.entered)).await {
+            Box::pin(close_further_copies(enforcer, group, space, search)).await?;
+            return Err(refusal);
         }
+        propose(group, last.steps).await?;
 
         was_long = search.was_long();
         if !was_long && !search.was_full() {
             return Ok(());
         }
     }
+}
+
+/// Stores the records of a round. Returns its last page, whose step takes the entries from the queue.
+async fn close_copies(group: &Arc<Group>, space: SpaceId, search: &mut MoveSearch) -> Result<MovePage, Refusal> {
+    loop {
+        let page = group.query(|view| search.step(view)).await??;
+        if page.is_last {
+            return Ok(page);
+        }
+
+        propose(group, page.steps).await?;
+        recall_within(group, space, page.changed);
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Goes through the rest of a queue that cannot shrink, since closing copies does not need the system group.
+async fn close_further_copies(
+    enforcer: &Enforcer,
+    group: &Arc<Group>,
+    space: SpaceId,
+    mut search: MoveSearch,
+) -> Result<(), Refusal> {
+    let map = enforcer.map.get();
+    while let Some(next) = group.query(|view| search.skip(view, &map)).await?? {
+        search = next;
+        close_copies(group, space, &mut search).await?;
+    }
+    Ok(())
+}
+
+async fn propose(group: &Group, steps: Vec<Step>) -> Result<(), Refusal> {
+    for step in steps {
+        group.propose(None, Command::Step(step)).await?;
+    }
+    Ok(())
 }
 
 /// Asks for the searches for derived data. The moves stay in the queue until then, so no crash or outage loses one.

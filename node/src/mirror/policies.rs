@@ -126,12 +126,20 @@ impl Mirrors {
 
     /// Notes that results at this site may have been derived from data before it came under these policies.
     pub(super) async fn mark_uncovered(&self, group: &Group, policies: &BTreeSet<String>) -> Result<(), Refusal> {
+        self.ask_for_searches(group, policies, |policy| Change::MarkUncovered { policy }).await
+    }
+
+    pub(super) async fn ask_for_searches(
+        &self,
+        group: &Group,
+        policies: &BTreeSet<String>,
+        change: fn(String) -> Change,
+    ) -> Result<(), Refusal> {
         if self.site.key_store.is_none() || group.cluster_level() < FeatureLevel::REFERENCES {
             return Ok(());
         }
         for policy in policies {
-            let change = Change::MarkUncovered { policy: policy.clone() };
-            Box::pin(ask_as_node(&self.site, GovernAsk::Change(change))).await?;
+            Box::pin(ask_as_node(&self.site, GovernAsk::Change(change(policy.clone())))).await?;
         }
         Ok(())
     }

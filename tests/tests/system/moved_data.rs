@@ -141,6 +141,22 @@ fn moving_a_file_under_a_strict_policy_closes_all_that_was_made_from_it() {
 }
 
 #[test]
+fn a_move_closes_the_results_of_what_a_clone_has_deleted() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    prepare(&admin);
+    admin.run(
+        "weft volume clone v@s c; echo rows | weft put -q - /c/own; echo rows | weft put -q - /v/later
+         for path in own open/file open/dir; do weft dataset publish weft:/c/$path /${path#*/}; weft rm -r /c/$path; done
+         weft snapshot create v@t; weft mv /v/later /v/secret; weft mv /v/open/file /v/secret; weft mv /v/open/dir /v/secret
+         weft rm -r /v/secret/dir; weft policy set p --strict",
+    );
+
+    wait_for("the search", || is_denied(&admin, "/file/1/file") && is_denied(&admin, "/dir/1/file"));
+    admin.run("weft cat /own/1/own --credential intern");
+}
+
+#[test]
 fn a_mirror_closes_what_has_moved_and_gone_between_two_transfers() {
     let home = Cluster::start_secure(1);
     let away = home.start_beside();
@@ -158,6 +174,11 @@ fn a_mirror_closes_what_has_moved_and_gone_between_two_transfers() {
     wait_for("the snapshot", || !is_denied(&away, "/v/.snapshot/s/open/stayed"));
     wait_for("the denial", || is_denied(&away, "/v/.snapshot/s/open/file"));
     assert_closed(&away, "/v/.snapshot/s", &["file"]);
+
+    // The results at the other site follow a later move.
+    away.run("weft policy set p --strict; weft dataset publish weft:/v/open/dir/file /result");
+    home.run("weft mv /v/open/dir/file /v/secret/gone; weft rm /v/secret/gone");
+    wait_for("the search", || is_denied(&away, "/result/1/file"));
 
     // Only the other site still has a copy from before this move.
     away.run("weft volume clone v@s c; weft volume flatten c");

@@ -120,7 +120,7 @@ struct Graph<'a> {
     index: BTreeMap<Key, Vec<usize>>,
     tops: BTreeMap<VolumeId, VolumePaths>,
     places: BTreeMap<Birth, Vec<Place>>,
-    /// What has moved under the policy since its last complete search.
+    /// What has moved under the policy since its last complete search, or while a copy had it.
     arrivals: BTreeSet<(Birth, VolumeId)>,
     /// By the birth of the volumes' root.
     governed_files: BTreeMap<String, Vec<GovernedFiles>>,

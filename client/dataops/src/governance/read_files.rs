@@ -110,7 +110,8 @@ impl TryFrom<String> for InoRanges {
     fn try_from(text: String) -> Result<InoRanges, Self::Error> {
         let parse = |range: &str| {
             let (first, last) = range.split_once('-').unwrap_or((range, range));
-            let (first, last) = (Ino(first.parse().ok()?), Ino(last.parse().ok()?));
+            let first = Ino(first.parse().ok()?);
+            let last = Ino(last.parse().ok()?);
             (first <= last).then_some((first, last))
         };
         text.split_terminator(',').map(parse).collect::<Option<_>>().ok_or("expected ranges of inodes, such as 5-9,12")

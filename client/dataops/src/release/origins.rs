@@ -88,8 +88,8 @@ impl Releases {
     async fn check_foreign_links(&self, top: PathBuf) -> Result<()> {
         let site = u64::from(self.fs.client().cluster_map().site.0);
         for target in blocking(move || foreign_targets(&top, site)).await? {
-            let paths = mount::governed_paths(&target).await?;
-            mount::inodes(&self.fs, paths).await?;
+            let paths = mount::input_paths(&target).await?;
+            mount::inodes(&self.fs, paths.governed).await?;
         }
         Ok(())
     }
@@ -101,8 +101,11 @@ impl Releases {
             Some(None) => tracking.add_resolved(origins, uri).await.map(drop),
             // It is on a mount, but has no path in this cluster.
             None => {
-                let paths = mount::governed_paths(&local).await?;
-                let inodes = Box::pin(mount::inodes(&self.fs, paths)).await?;
+                let paths = mount::input_paths(&local).await?;
+                let inodes = Box::pin(mount::inodes(&self.fs, paths.governed)).await?;
+                if !inodes.is_empty() {
+                    origins.note_files("", mount::own_inodes(&self.fs, paths.files).await?);
+                }
                 origins.add_inodes(&self.fs, inodes, &local.to_string_lossy(), "").await?;
                 tracking.add_location(origins, uri).await
             }

@@ -51,7 +51,7 @@ pub(super) async fn add(fs: &Fs, origins: &mut Origins, index: &NameIndex, match
             Location::At(_) if holds_ledger => continue,
             Location::At(path) => origins.add_tree(fs, &path, &path).await?,
             _ if holds_ledger => Box::pin(origins.add_versions_below(fs, &volume, ino, input)).await?,
-            _ => origins.add_inodes(fs, vec![(volume.clone(), ino)], input, "").await?,
+            _ => Box::pin(origins.add_pathless(fs, &volume, &attr, input)).await?,
         }
 
         for each in origins.policies.inherited() {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use weft_core::entry::Command;
+use weft_core::governance::Change;
 use weft_core::governance::hints::Birth;
 use weft_core::ids::{Epoch, Ino, VolumeId};
 use weft_core::image::withdrawals::{self, Withdrawal};
@@ -10,7 +11,7 @@ use weft_core::image::{END, START};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::DestinationState;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
-use weft_core::mirror::restrictions::{RestrictionCursor, inherited_late};
+use weft_core::mirror::restrictions::{RestrictionCursor, inherited_late, policies_of};
 use weft_core::namespace::moves::{MoveRecord, MoveStep, returned};
 use weft_core::namespace::restrictions::{MAX_BATCH, space_of};
 use weft_core::namespace::step::Step;
@@ -75,6 +76,9 @@ impl Replicator {
     }
 
     async fn take_moves(&self, mut all: Vec<(Birth, MoveRecord)>) -> Result<(), Refusal> {
+        if all.is_empty() {
+            return Ok(());
+        }
         let volume = self.volume;
         let Some(space) = self.group.read_local(|view| space_of(view, volume))? else { return Ok(()) };
 
@@ -88,7 +92,9 @@ impl Replicator {
             let tops = batch.iter().map(|(inode, record)| if record.is_update() { Ino::ROOT } else { inode.ino });
             recall_within(&self.group, space, Vec::from_iter(tops.collect::<BTreeSet<_>>()));
         }
-        Ok(())
+
+        let policies = self.group.read_local(|view| policies_of(view, space))?;
+        self.mirrors.ask_for_searches(&self.group, &policies, |policy| Change::DeferSearch { policy }).await
     }
 
     /// Fails while the volume `source` serves data that is erased here. A mirror may only read its source, so it cannot

@@ -265,6 +265,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         move_summary(space) moves(space, Birth { ino, time: Timestamp { secs: 7, nanos: 8 } }) moved_under(space, 7)
         clone_origins(space, volume) queued_move(space, volume, ino) searched_attachments(space) unfollowed(space)
         standby_mark(7) site_lineage() site_handover() site_former_name(SiteId(7)) site_fenced(SiteId(7))
+        clone_fork(space, volume)
     };
     for (name, key) in &all {
         assert!(keys::class(key).is_some(), "`keys::class` does not say whether backups carry {name}");

@@ -262,6 +262,8 @@ pub enum VolumeAsk {
     MovedDirectories { policy: String, cursor: Bytes },
     /// `Names`; see [`crate::access::guard::Judge::moved_policies`]. Needs feature level 12.
     MovedPolicies { epoch: Option<Epoch>, ino: Ino },
+    /// `Births`; see [`crate::access::guard::Judge::moved_inodes`]. For governors. Needs feature level 12.
+    MovedInodes { policy: String, cursor: Bytes },
     /// `Parents`; see [`crate::access::guard::Judge::parents`]. For governors. Needs feature level 12.
     Parents(Vec<(Ino, Ino)>),
     /// `Matches`; see [`crate::access::guard::Judge::match_paths`]. Needs feature level 12.
@@ -327,6 +329,8 @@ pub enum GovernAnswer {
     Tables(TablePage),
     /// A page of paths or names. `next` is empty at the end.
     Names { list: Vec<String>, next: Bytes },
+    /// For [`VolumeAsk::MovedInodes`].
+    Births { list: Vec<Birth>, next: Bytes },
     /// For [`VolumeAsk::Parents`].
     Parents { list: Vec<(Birth, Ino)>, next: Option<Ino> },
     /// For [`VolumeAsk::PlacesIn`].

@@ -16,6 +16,7 @@ const NAMED: u8 = 2;
 const ORIGINS: u8 = 3;
 const QUEUE: u8 = 4;
 const SEARCHED: u8 = 5;
+const FORK: u8 = 6;
 
 /// The length of a [`prefix`].
 const PREFIX_LEN: usize = 11;
@@ -47,6 +48,11 @@ pub(crate) fn moved_under(space: SpaceId, attachment: u64) -> Bytes {
 /// The volumes that a clone was made from.
 pub(crate) fn clone_origins(space: SpaceId, clone: VolumeId) -> Bytes {
     prefix(space, ORIGINS).u64(clone.0).done()
+}
+
+/// The first inode number that a clone gives out.
+pub(crate) fn clone_fork(space: SpaceId, clone: VolumeId) -> Bytes {
+    prefix(space, FORK).u64(clone.0).done()
 }
 
 /// An inode that the leader has yet to examine.

@@ -15,6 +15,7 @@ use crate::namespace::bindings::{Bindings, Bound, mirror_token};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::Kind;
 use crate::namespace::labels::ancestry;
+use crate::namespace::moves::MoveRecord;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::restrictions::{Restriction, RestrictionSummary, page, space_of};
 use crate::namespace::tx::Tx;
@@ -166,8 +167,20 @@ pub fn attached_late(view: &dyn View, volume: VolumeId, theirs: &[Bound]) -> Res
     Ok(late)
 }
 
-/// A snapshot that cannot be searched counts as having the directory.
+/// The policies that are attached or inherited anywhere in a space.
+pub fn policies_of(view: &dyn View, space: SpaceId) -> Result<BTreeSet<String>, ViewError> {
+    let attached = Bindings::of(view, space)?.list.into_iter().map(|each| each.bound.policy);
+    Ok(attached.chain(RestrictionSummary::of(view, space)?.policies).collect())
+}
+
+/// A snapshot that cannot be searched counts as having the directory. So does one with data that has moved into it since.
 fn is_published(view: &dyn View, volume: VolumeId, dir: Birth) -> Result<bool, ViewError> {
+    if let Some(space) = space_of(view, volume)?
+        && !MoveRecord::of(view, space, dir)?.is_empty()
+    {
+        return Ok(true);
+    }
+
     let mut epoch = snapshot::NONE;
     while let Some(next) = snapshot::above(view, volume, epoch)? {
         epoch = next.epoch;

@@ -302,11 +302,20 @@ pub(crate) fn origins(view: &dyn View, volume: VolumeId) -> Result<Vec<VolumeId>
     Ok(all)
 }
 
-/// Notes the [`origins`] of a new clone.
+/// The first inode number that a clone has given out itself. From there on, its numbers name other inodes than those of
+/// its origin. `None` for an original, and for a clone from an earlier feature level.
+pub(crate) fn fork(view: &dyn View, space: SpaceId, clone: VolumeId) -> Result<Option<Ino>, ViewError> {
+    records::get(view, &keys::clone_fork(space, clone))
+}
+
+/// Notes the [`origins`] and the [`fork`] of a new clone.
 pub(crate) fn inherit(out: &mut Overlay<'_>, space: SpaceId, origin: VolumeId, clone: VolumeId) -> Result<(), Fail> {
     if machine::has_level(out, FeatureLevel::REFERENCES)? {
         let all = origins(out, origin)?;
         out.put(keys::clone_origins(space, clone), codec::encode(&all));
+
+        let first = records::head(out, clone)?.next_ino;
+        out.put(keys::clone_fork(space, clone), codec::encode(&first));
     }
     Ok(())
 }
@@ -314,7 +323,7 @@ pub(crate) fn inherit(out: &mut Overlay<'_>, space: SpaceId, origin: VolumeId, c
 /// Removes what only a deleted volume needs, and with the last one of a space the mark of its queue.
 pub(crate) fn forget(out: &mut Overlay<'_>, space: SpaceId, volume: VolumeId, is_last: bool) -> Result<(), ViewError> {
     let mark = is_last.then(|| keys::unfollowed(space));
-    for key in std::iter::once(keys::clone_origins(space, volume)).chain(mark) {
+    for key in [keys::clone_origins(space, volume), keys::clone_fork(space, volume)].into_iter().chain(mark) {
         if out.get(&key)?.is_some() {
             out.remove(key);
         }
@@ -322,15 +331,21 @@ pub(crate) fn forget(out: &mut Overlay<'_>, space: SpaceId, volume: VolumeId, is
     Ok(())
 }
 
-/// The first entries of a space's queue for which `is_wanted`.
+/// The first entries of a space's queue for which `is_wanted`, behind the entry `after`.
 pub(crate) fn queue(
     view: &dyn View,
     space: SpaceId,
+    after: Option<&QueuedMove>,
     limit: usize,
     is_wanted: impl Fn(&QueuedMove) -> bool,
 ) -> Result<Vec<QueuedMove>, ViewError> {
+    let mut range = keys::queued_moves(space);
+    if let Some(last) = after {
+        range.start = keys::queued_move(space, last.volume, Ino(last.ino.0 + 1));
+    }
+
     let mut found = Vec::new();
-    records::scan(view, keys::queued_moves(space), |key, value| {
+    records::scan(view, range, |key, value| {
         let entry = codec::decode(value).map_err(|err| damaged(key, &err))?;
         if is_wanted(&entry) {
             found.push(entry);
@@ -353,7 +368,7 @@ pub(crate) fn is_queued(view: &dyn View, space: SpaceId, volume: VolumeId, ino: 
 pub fn unexamined(view: &dyn View, orphans: &[(VolumeId, Ino)]) -> Result<BTreeSet<(VolumeId, Ino)>, ViewError> {
     let mut found = BTreeSet::new();
     for space in unfollowed(view)? {
-        let entries = queue(view, space, MAX_FINISHED, |_| true)?;
+        let entries = queue(view, space, None, MAX_FINISHED, |_| true)?;
         found.extend(entries.iter().map(|entry| (entry.volume, entry.ino)));
 
         // Any orphan may be above a further entry.
@@ -398,7 +413,8 @@ pub fn last_ticket(view: &dyn View, space: SpaceId) -> Result<u64, ViewError> {
 
 /// Whether the leader has examined all entries up to a ticket.
 pub fn is_followed(view: &dyn View, space: SpaceId, ticket: u64) -> Result<bool, ViewError> {
-    Ok(MoveSummary::of(view, space)?.queued == 0 || queue(view, space, 1, |entry| entry.ticket <= ticket)?.is_empty())
+    Ok(MoveSummary::of(view, space)?.queued == 0
+        || queue(view, space, None, 1, |entry| entry.ticket <= ticket)?.is_empty())
 }
 
 /// The records of these inodes that hold in a volume of the cluster `site`, as its mirrors store them.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use weft_core::access::guard::{Edit, Judge, MoveSearch, Subject};
@@ -79,7 +80,7 @@ impl World {
     }
 
     fn judge<T>(&self, user: &str, volume: VolumeId, ask: impl FnOnce(&mut Judge<'_>) -> T) -> T {
-        let user = Principal { name: user.into(), ..Principal::default() };
+        let user = Principal { name: user.into(), roles: vec!["governance".into()], ..Principal::default() };
         let cred = Cred::root();
         let guard = Guard::default();
         let subject =
@@ -637,6 +638,62 @@ fn the_queue_keeps_the_policies_that_data_has_come_under_also_without_a_snapshot
         assert_eq!((page.is_last, has_tree), (true, expected), "{old} to {new}");
         world.follow();
     }
+}
+
+#[test]
+fn a_clone_reports_the_moved_files_that_it_has_deleted_and_none_that_only_share_their_numbers() {
+    for is_flattened in [false, true] {
+        let mut scene = Scene::new(World::new());
+        let Scene { open, secret, file, .. } = scene;
+        let clone = scene.world.clone_from(VOLUME, &scene.snapshot);
+
+        let create = Op::Create { parent: open, name: name("own"), mode: 0o666, exclusive: true };
+        scene.world.change_in(clone, create).unwrap();
+        for text in ["file", "own"] {
+            scene.world.change_in(clone, Op::Unlink { parent: open, name: name(text) }).unwrap();
+        }
+        scene.world.reap();
+        if is_flattened {
+            scene.world.flatten(clone);
+            on(&mut scene.world.group, VOLUME, Op::DropSnapshot { name: name("s") }).reply.unwrap();
+            while scene.world.step(Step::FreePast { volume: VOLUME }) == (Outcome::Stepped { more: true }) {}
+        }
+
+        let later = scene.world.make(open, "later", false);
+        if !is_flattened {
+            take(&mut scene.world.group, VOLUME, "t");
+        }
+        scene.hide_in(VOLUME);
+        assert!(scene.world.rename_in(VOLUME, open, "later", secret, "later"));
+        scene.world.follow();
+
+        let (moved, _) =
+            scene.world.judge("ada", clone, |judge| judge.moved_inodes("p", &Bytes::new())).unwrap().unwrap();
+        let has = |ino| moved.iter().any(|inode| inode.ino == ino);
+        assert!(has(file) && !has(later), "{moved:?}, flattened: {is_flattened}");
+    }
+}
+
+#[test]
+fn copies_are_closed_behind_entries_that_stay_in_the_queue() {
+    let Scene { mut world, open, secret, .. } = Scene::new(World::new());
+    let files: Vec<Ino> = (0..1100).map(|nth| world.make(open, &nth.to_string(), false)).collect();
+    let snapshot = take(&mut world.group, VOLUME, "full");
+    let clone = world.clone_from(VOLUME, &snapshot);
+    for nth in 0..files.len() {
+        assert!(world.rename_in(VOLUME, open, &nth.to_string(), secret, &nth.to_string()));
+    }
+
+    let mut next = MoveSearch::new(&world.group.records, &world.map, SPACE, false).unwrap().unwrap();
+    while let Some(search) = &mut next {
+        let page = search.step(&world.group.records).unwrap().unwrap();
+        if page.is_last {
+            next = search.skip(&world.group.records, &world.map).unwrap().unwrap();
+        } else {
+            page.steps.into_iter().for_each(|step| _ = world.step(step));
+        }
+    }
+    assert!(files.iter().all(|file| !world.is_open((clone, None), *file)));
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_client::inheritance::Governing;
 use weft_client::{Ino, Volume, VolumeId, site};
 use weft_core::governance::hints::Birth;
 
@@ -27,6 +26,9 @@ impl Graph<'_> {
         let ranges: InoRanges = records.flat_map(|record| record.inodes.iter()).collect();
         let mut left: Vec<(Ino, Ino)> = ranges.iter().collect();
 
+        let moved = volume.moved_inodes(self.fs.cred(), self.policy).await?;
+        self.arrivals.extend(moved.into_iter().map(|inode| (inode, info.id)));
+
         let arrived = self.arrivals.iter().filter(|(_, of)| *of == info.id);
         let mut files: BTreeMap<Ino, i64> = arrived.map(|(inode, _)| (inode.ino, inode.time.secs)).collect();
         while !left.is_empty() {
@@ -34,15 +36,8 @@ impl Graph<'_> {
             let dirs = Vec::from_iter(page.iter().map(|(_, dir)| *dir).collect::<BTreeSet<_>>());
             let places = self.find_places(info, volume, dirs).await?;
 
-            let mut governed: BTreeSet<Ino> =
+            let governed: BTreeSet<Ino> =
                 places.iter().filter(|(_, it)| it.is_governed).map(|(dir, _)| dir.ino).collect();
-
-            // The copy of a moved file has policies that its directory lacks.
-            let moved: Vec<Ino> = page.iter().filter(|(file, dir)| file.ino == *dir).map(|(_, own)| *own).collect();
-            let policies = volume.governing(self.fs.cred(), &moved).await?;
-            let is_closed = |governing: &Option<Governing>| governing.as_ref().is_some_and(|it| self.decides(it));
-            governed.extend(moved.iter().zip(&policies).filter(|(_, it)| is_closed(it)).map(|(ino, _)| *ino));
-
             let found = page.into_iter().filter(|(_, dir)| governed.contains(dir));
             files.extend(found.map(|(file, _)| (file.ino, file.time.secs)));
         }
@@ -52,12 +47,11 @@ impl Graph<'_> {
         Ok(())
     }
 
-    /// Whether a directory has moved under the policy in the volume of this name. It may be deleted by now.
+    /// Whether a directory has moved under the policy in the volume of this name, or in any if that is gone.
     pub(super) fn has_arrived(&self, dir: Birth, volume: &str) -> bool {
-        let all = self.arrivals.range((dir, VolumeId(0))..=(dir, VolumeId(u64::MAX)));
-        let mut volumes =
-            all.flat_map(|(_, id)| self.governed_files.values().flatten().filter(|it| it.volume_id == *id));
-        volumes.any(|there| there.volume == volume)
+        let mut all = self.arrivals.range((dir, VolumeId(0))..=(dir, VolumeId(u64::MAX)));
+        let own = self.governed_files.values().flatten().find(|there| there.volume == volume);
+        all.any(|(_, id)| own.is_none_or(|own| own.volume_id == *id))
     }
 
     pub(super) fn of_read_files(&self, record: &ReadFiles) -> Option<Source> {

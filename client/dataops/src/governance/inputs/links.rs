@@ -20,7 +20,7 @@ use crate::governance::resolved::ResolvedOrigin;
 use crate::iceberg::outlying;
 use crate::path::canonicalize;
 
-const MAX_ENTRIES: usize = 100_000;
+pub(super) const MAX_ENTRIES: usize = 100_000;
 const MAX_LINKS: usize = 10_000;
 /// Each takes room in the result's document.
 const MAX_TARGETS: usize = 64;

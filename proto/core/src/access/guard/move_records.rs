@@ -14,7 +14,7 @@ use crate::ids::{Epoch, Ino, VolumeId};
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Inode, Kind};
-use crate::namespace::moves::{MAX_NAMED, MoveRecord, QueuedMove};
+use crate::namespace::moves::{MAX_NAMED, MoveRecord, QueuedMove, fork};
 use crate::namespace::names;
 use crate::namespace::records::{self, damaged};
 use crate::record::Head;
@@ -234,12 +234,21 @@ impl<'a> Recorder<'a> {
         Ok(!self.judge.place(None, file.parent)?.ways.is_empty())
     }
 
-    /// The directories in which copies have an inode, each with the volume that stores that version.
+    /// The directories in which copies have an inode, each with the volume that stores that version. 0 is unknown.
     fn copies(&self, inode: Birth) -> Result<BTreeSet<(VolumeId, Ino)>, Fail> {
         let mut found = BTreeSet::new();
         for &holder in &self.mover.holders {
             let Some(head) = records::get::<Head>(self.judge.view, &keys::head(holder))? else { continue };
-            for (born, version) in self.versions(holder, inode.ino)? {
+            let versions = self.versions(holder, inode.ino)?;
+
+            // A flattened clone keeps no trace of an inode that it has deleted, but may have results of it.
+            let is_flat = head.origin.is_none_or(|origin| !origin.is_below());
+            let is_gone = holder != self.judge.volume && versions.iter().all(|(_, version)| version.nlink == 0);
+            if is_flat && is_gone && fork(self.judge.view, head.space, holder)?.is_some_and(|fork| inode.ino < fork) {
+                found.insert((holder, Ino(0)));
+            }
+
+            for (born, version) in versions {
                 let is_only_current = holder == self.judge.volume && born == head.epoch;
                 if !is_only_current && version.btime == inode.time && version.nlink > 0 {
                     found.insert((holder, version.parent));

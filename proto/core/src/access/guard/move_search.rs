@@ -36,6 +36,7 @@ const NOT_YET: Refusal = Refusal::Busy { retry_after_ms: 200 };
 
 /// One round over the first entries of a space's queue.
 pub struct MoveSearch {
+    space: SpaceId,
     /// The volume whose step ends the round.
     anchor: VolumeId,
     movers: BTreeMap<VolumeId, Mover>,
@@ -102,11 +103,25 @@ impl MoveSearch {
         space: SpaceId,
         follows_long_search: bool,
     ) -> Result<Result<Option<MoveSearch>, Refusal>, ViewError> {
-        split(MoveSearch::begin(view, map, space, follows_long_search))
+        split(MoveSearch::begin(view, map, space, None, follows_long_search))
     }
 
-    fn begin(view: &dyn View, map: &ClusterMap, space: SpaceId, is_wary: bool) -> Result<Option<MoveSearch>, Fail> {
-        let entries = moves::queue(view, space, moves::MAX_FINISHED, |_| true)?;
+    /// Begins a round with the entries behind those of this one, which stay in the queue.
+    ///
+    /// # Errors
+    /// As [`MoveSearch::new`].
+    pub fn skip(&self, view: &dyn View, map: &ClusterMap) -> Result<Result<Option<MoveSearch>, Refusal>, ViewError> {
+        split(MoveSearch::begin(view, map, self.space, self.entries.last(), self.was_long()))
+    }
+
+    fn begin(
+        view: &dyn View,
+        map: &ClusterMap,
+        space: SpaceId,
+        after: Option<&QueuedMove>,
+        is_wary: bool,
+    ) -> Result<Option<MoveSearch>, Fail> {
+        let entries = moves::queue(view, space, after, moves::MAX_FINISHED, |_| true)?;
         let of_space = machine::volume_list(view)?.into_iter().filter(|(_, of)| *of == space);
         let volumes: Vec<VolumeId> = of_space.map(|(volume, _)| volume).collect();
         let Some(&anchor) = volumes.first().filter(|_| !entries.is_empty()) else { return Ok(None) };
@@ -141,6 +156,7 @@ impl MoveSearch {
         }
 
         Ok(Some(MoveSearch {
+            space,
             anchor,
             movers,
             entries,

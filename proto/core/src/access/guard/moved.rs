@@ -13,7 +13,7 @@ use crate::keys;
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::Kind;
-use crate::namespace::moves::{MoveRecord, MoveSummary, insert};
+use crate::namespace::moves::{MoveRecord, MoveSummary, fork, insert};
 use crate::namespace::records::{self, damaged};
 use crate::namespace::restrictions::Restriction;
 use crate::refusal::Refusal;
@@ -106,12 +106,70 @@ impl Judge<'_> {
         split(self.place(epoch, ino).map(of))
     }
 
-    fn search_records(
+    /// A page of the inodes that this volume has or may have had, and whose recorded last place is under a policy. Their
+    /// results count although they may be deleted by now. The cursor is as in [`Judge::moved_below`].
+    ///
+    /// # Errors
+    /// As [`Judge::moved_directories`].
+    pub fn moved_inodes(
         &self,
-        epoch: Option<Epoch>,
+        policy: &str,
         cursor: &Bytes,
-        is_wanted: &dyn Fn(&Place) -> bool,
-    ) -> Result<(Vec<Ino>, Bytes), Fail> {
+    ) -> Result<Result<(Vec<Birth>, Bytes), Refusal>, ViewError> {
+        let find = || {
+            self.require_governor()?;
+            let (inodes, next) = self.recorded_inodes(cursor)?;
+
+            let mut found = Vec::new();
+            for inode in inodes {
+                for record in self.moves_of(inode)? {
+                    if self.may_have_had(inode, &record)?
+                        && self.has_policy(&self.trace(self.volume, record)?, policy)?
+                    {
+                        found.push(inode);
+                        break;
+                    }
+                }
+            }
+            Ok::<_, Fail>((found, next))
+        };
+        split(find())
+    }
+
+    /// Whether a record holds here, and its inode's number cannot have named another inode in this volume.
+    fn may_have_had(&self, inode: Birth, record: &MoveRecord) -> Result<bool, Fail> {
+        if record.volume == self.volume {
+            return Ok(true);
+        }
+        if !record.reaches(self.view, self.volume)? {
+            return Ok(false);
+        }
+        if let Some(own) = records::inode_if(&seen(self.view, self.volume, None)?, self.volume, inode.ino)? {
+            return Ok(own.btime == inode.time);
+        }
+
+        let space = self.space()?;
+        let last_fork = fork(self.view, space, self.volume)?.max(fork(self.view, space, record.volume)?);
+        Ok(last_fork.is_none_or(|fork| inode.ino < fork))
+    }
+
+    fn has_policy(&self, sources: &PolicySources, policy: &str) -> Result<bool, Fail> {
+        let index = self.index()?;
+        let mut bindings = sources.attachments.iter().flat_map(|id| index.of_attachment(*id));
+        if bindings.any(|binding| binding.holds_in(self.volume) && binding.bound.policy == policy) {
+            return Ok(true);
+        }
+
+        for dir in &sources.restricted {
+            if Restriction::of(self.view, self.space()?, *dir)?.in_force().any(|each| each.policy == policy) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// A page of the inodes that have records.
+    fn recorded_inodes(&self, cursor: &Bytes) -> Result<(Vec<Birth>, Bytes), Fail> {
         let all = keys::all_moves(self.space()?);
         let start = if all.contains(cursor) { cursor.clone() } else { all.start };
 
@@ -125,6 +183,16 @@ impl Judge<'_> {
             inodes.push(keys::move_parts(key).map_err(|err| damaged(key, &err))?);
             Ok(ControlFlow::Continue(()))
         })?;
+        Ok((inodes, next))
+    }
+
+    fn search_records(
+        &self,
+        epoch: Option<Epoch>,
+        cursor: &Bytes,
+        is_wanted: &dyn Fn(&Place) -> bool,
+    ) -> Result<(Vec<Ino>, Bytes), Fail> {
+        let (inodes, next) = self.recorded_inodes(cursor)?;
 
         let layers = seen(self.view, self.volume, epoch)?;
         let mut found = Vec::new();

@@ -94,8 +94,7 @@ impl Judge<'_> {
         split(self.search_heirs(policy, after))
     }
 
-    /// A page of the linked inodes in these sorted inclusive ranges, each with every directory that has it. One that
-    /// has moved in another state of the space is also listed with itself.
+    /// A page of the linked inodes in these sorted inclusive ranges, each with every directory that has it.
     ///
     /// # Errors
     /// As [`Judge::products`].
@@ -128,9 +127,6 @@ impl Judge<'_> {
         let mut found = Vec::new();
         for (ino, inode) in inodes.into_iter().filter(|(_, inode)| inode.nlink > 0) {
             let birth = Birth { ino, time: inode.btime };
-            if !self.moves_of(birth)?.is_empty() {
-                found.push((birth, ino));
-            }
             if inode.kind == Kind::Directory || inode.nlink == 1 && inode.parent != Ino(0) {
                 found.push((birth, inode.parent));
             } else {
