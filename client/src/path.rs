@@ -1,7 +1,5 @@
 //! Path resolution across directories, junctions and symbolic links.
 
-use std::collections::VecDeque;
-
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use weft_core::entry::Cred;
@@ -9,15 +7,13 @@ use weft_core::ids::Ino;
 use weft_core::name::Name;
 use weft_core::namespace::inode::{Attr, Kind};
 use weft_core::namespace::query::Found;
+use weft_core::path_walk::PathWalk;
 use weft_core::refusal::Refusal;
 use weft_core::site::ROOT_VOLUME;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::volume::Volume;
-
-/// Maximum number of symbolic links followed in one path, as on Linux. More fail with ELOOP.
-pub(crate) const MAX_SYMLINKS: u32 = 40;
 
 /// What path resolution does at a junction.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -104,30 +100,17 @@ impl Client {
         junctions: Junctions,
     ) -> BoxFuture<'a, Result<Resolved>> {
         Box::pin(async move {
-            let mut trail = vec![root];
-            let mut left: VecDeque<Bytes> = components(path);
-            let mut followed = 0;
-
-            while let Some(component) = left.pop_front() {
-                let here = trail[trail.len() - 1].clone();
+            let mut walk = PathWalk::new(path);
+            while !walk.is_done() {
+                let here = walk.here().unwrap_or(&root).clone();
                 if here.found.kind != Kind::Directory {
                     return Err(Error::Refused(Refusal::NotDirectory { ino: here.found.ino }));
                 }
-
-                match &component[..] {
-                    b"" | b"." => continue,
-                    b".." => {
-                        if trail.len() > 1 {
-                            trail.pop();
-                        }
-                        continue;
-                    }
-                    _ => {}
-                }
+                let Some(component) = walk.step() else { continue };
 
                 let name = Name::parse(component.clone())?;
                 if let Some(volume) = here.volume.lookup_virtual(cred, here.found.ino, &name).await? {
-                    trail.push(self.root_of(cred, volume).await?);
+                    walk.enter(self.root_of(cred, volume).await?);
                     continue;
                 }
 
@@ -136,37 +119,22 @@ impl Client {
                     Found::Junction(_) if junctions == Junctions::Refuse => return Err(Refusal::CrossVolume.into()),
                     Found::Junction(slot) => {
                         here.volume.note_junction(here.found.ino, name, slot);
-                        trail.push(self.cross_junction(cred, slot).await?);
+                        walk.enter(self.cross_junction(cred, slot).await?);
                         continue;
                     }
                 };
-                if found.kind != Kind::Symlink || (left.is_empty() && !follow_last) {
-                    trail.push(Resolved { volume: here.volume, found });
+                if found.kind != Kind::Symlink || (walk.is_done() && !follow_last) {
+                    walk.enter(Resolved { volume: here.volume, found });
                     continue;
                 }
 
-                followed += 1;
-                if followed > MAX_SYMLINKS {
-                    return Err(Error::Refused(Refusal::TooDeep));
-                }
-
-                let target = match here.volume.readlink(cred, found.ino).await {
+                match here.volume.readlink(cred, found.ino).await {
                     // The link was replaced after its lookup, as when a mirror moves an alias.
-                    Err(Error::Refused(Refusal::NoInode { .. })) if followed < MAX_SYMLINKS => {
-                        left.push_front(component);
-                        continue;
-                    }
-                    target => target?,
-                };
-                if target.first() == Some(&b'/') {
-                    trail.truncate(1);
-                }
-                for component in components(&target).into_iter().rev() {
-                    left.push_front(component);
+                    Err(Error::Refused(Refusal::NoInode { .. })) => walk.follow(&component)?,
+                    target => walk.follow(&target?)?,
                 }
             }
-
-            Ok(trail.swap_remove(trail.len() - 1))
+            Ok(walk.here().cloned().unwrap_or(root))
         })
     }
 
@@ -181,29 +149,4 @@ pub(crate) fn split_last(path: &[u8]) -> Result<(&[u8], Name), Refusal> {
     let end = path.iter().rposition(|byte| *byte != b'/').map_or(0, |at| at + 1);
     let start = path[..end].iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
     Ok((&path[..start], Name::parse(Bytes::copy_from_slice(&path[start..end]))?))
-}
-
-/// Splits a path. A trailing slash yields an empty last component, which requires the target to be a directory.
-fn components(path: &[u8]) -> VecDeque<Bytes> {
-    let all: Vec<&[u8]> = path.split(|byte| *byte == b'/').collect();
-    let last = all.len() - 1;
-    all.into_iter()
-        .enumerate()
-        .filter(|(at, name)| !name.is_empty() || *at == last)
-        .map(|(_, name)| Bytes::copy_from_slice(name))
-        .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn path_is_split_at_slashes() {
-        let names = |path: &[u8]| components(path).iter().map(|name| name.to_vec()).collect::<Vec<_>>();
-        assert_eq!(names(b"/a//b"), [b"a".to_vec(), b"b".to_vec()]);
-        assert_eq!(names(b"a/"), [b"a".to_vec(), b"".to_vec()]);
-        assert_eq!(names(b"/"), [b"".to_vec()]);
-        assert_eq!(names(b""), [b"".to_vec()]);
-    }
 }

@@ -1,13 +1,10 @@
 //! Cluster paths as text, as manifests store them.
 
-use std::collections::VecDeque;
-
 use weft_client::fs::Fs;
-use weft_client::{Kind, Name, Refusal};
+use weft_client::{Kind, Name};
+use weft_core::path_walk::PathWalk;
 
 use crate::error::{At, Error, Result};
-
-const MAX_SYMLINKS: u32 = 40;
 
 /// An absolute path without a `weft:` prefix, `.` components, or repeated or trailing slashes.
 pub(crate) fn normalize(given: &str) -> Result<String> {
@@ -56,35 +53,19 @@ pub(crate) fn name(text: &str) -> Result<Name> {
 
 /// The path without symlinks and `..`, as `realpath` gives it.
 pub(crate) async fn canonicalize(fs: &Fs, path: &str) -> Result<String> {
-    let mut left: VecDeque<String> = components(path).map(String::from).collect();
-    let mut done = String::new();
-    let mut followed = 0;
-
-    while let Some(part) = left.pop_front() {
-        if part == ".." {
-            done.truncate(split(&done).0.len());
-            continue;
-        }
-
-        let next = join(&done, part);
+    let mut walk = PathWalk::<String>::new(path.as_bytes());
+    while let Some(name) = walk.next_name() {
+        let next = join(walk.here().map_or("", String::as_str), String::from_utf8_lossy(&name));
         if fs.symlink_metadata(&next).await.map_err(|error| error.cause).at(path)?.kind != Kind::Symlink {
-            done = next;
+            walk.enter(next);
             continue;
-        }
-
-        followed += 1;
-        if followed > MAX_SYMLINKS {
-            return Err(weft_client::Error::from(Refusal::TooDeep)).at(path);
         }
 
         let target = fs.read_link(&next).await?;
         let target = target.to_str().ok_or_else(|| Error::Invalid(format!("the target of {next} is not UTF-8")))?;
-        if target.starts_with('/') {
-            done.clear();
-        }
-        components(target).rev().for_each(|part| left.push_front(part.into()));
+        walk.follow(target.as_bytes()).map_err(weft_client::Error::from).at(path)?;
     }
-    Ok(if done.is_empty() { "/".into() } else { done })
+    Ok(walk.here().cloned().unwrap_or_else(|| "/".into()))
 }
 
 #[cfg(test)]

@@ -6,12 +6,13 @@ use futures::future::BoxFuture;
 use weft_core::ids::Ino;
 use weft_core::namespace::inode::{Attr, Kind};
 use weft_core::namespace::query::Found;
+use weft_core::path_walk::MAX_SYMLINKS;
 use weft_core::refusal::{Reason, Refusal};
 use weft_core::site::ROOT_VOLUME;
 
 use super::{Fs, bytes_of, has_trailing_slash, is_dir, path_of};
 use crate::error::Result;
-use crate::path::{Junctions, MAX_SYMLINKS, Resolved, ResolvedParent, split_last};
+use crate::path::{Junctions, Resolved, ResolvedParent, split_last};
 
 impl Fs {
     pub(super) fn junctions(&self) -> Junctions {

@@ -26,6 +26,7 @@ pub mod machine;
 pub mod mirror;
 pub mod name;
 pub mod namespace;
+pub mod path_walk;
 #[doc(hidden)]
 pub mod recent_reads;
 mod record;

@@ -16,6 +16,7 @@ use weft_core::name::Name;
 use weft_core::namespace::inode::{Dirent, Extent, Inode, Kind};
 use weft_core::namespace::restrictions::Restriction;
 use weft_core::namespace::snapshot::DIRECTORY;
+use weft_core::path_walk::PathWalk;
 use weft_core::site::{ROOT_VOLUME, Volume};
 use weft_core::view::{BorrowedOverlay, Changes, Overlay, View, ViewError};
 
@@ -25,7 +26,6 @@ use crate::repository::Repository;
 use crate::transfer::wait;
 
 const CACHED_PAGES: usize = 64;
-const MAX_SYMLINKS: usize = 40;
 
 /// An inode, and where it is.
 #[derive(Clone)]
@@ -107,25 +107,19 @@ impl Image {
     /// `/NAME@ID`.
     pub(crate) fn resolve(&self, path: &Path) -> Result<Node> {
         let absent = || Error::Invalid(format!("backup {} has no {}", self.id, path.display()));
-        let mut trail = vec![self.root_of(|volume| volume.name == ROOT_VOLUME)?.ok_or_else(absent)?];
-        let mut left = components(path.as_os_str().as_bytes());
-        let mut links = 0;
+        let root = self.root_of(|volume| volume.name == ROOT_VOLUME)?.ok_or_else(absent)?;
 
-        while let Some(part) = left.pop() {
-            let dir = &trail[trail.len() - 1];
-            if part == ".." {
-                trail.truncate((trail.len() - 1).max(1));
-                continue;
-            }
-
+        let mut walk = PathWalk::new(path.as_os_str().as_bytes());
+        while let Some(part) = walk.next_name() {
+            let dir = walk.here().unwrap_or(&root).clone();
             let name = Name::parse(part).ok().filter(|_| dir.inode.kind == Kind::Directory).ok_or_else(absent)?;
             let next = match self.ask(dir.space, |view| dir.tree.lookup(view, dir.ino, &name))? {
-                _ if dir.ino == Ino::ROOT && name.as_bytes() == DIRECTORY => self.snapshot(dir, left.pop())?,
+                _ if dir.ino == Ino::ROOT && name.as_bytes() == DIRECTORY => self.snapshot(&dir, walk.step())?,
                 Some(Dirent::Junction(to)) => {
                     self.root_of(|volume| volume.space == to.space && volume.slot == to.slot)?
                 }
-                Some(dirent) => self.follow(dir, dirent)?,
-                None if trail.len() == 1 => self.root_of(|volume| is_named(volume, name.as_bytes()))?,
+                Some(dirent) => self.follow(&dir, dirent)?,
+                None if walk.here().is_none() => self.root_of(|volume| is_named(volume, name.as_bytes()))?,
                 None => None,
             };
             let next = next.ok_or_else(absent)?;
@@ -134,21 +128,12 @@ impl Image {
             }
 
             if next.inode.kind != Kind::Symlink {
-                trail.push(next);
-                continue;
-            }
-
-            links += 1;
-            if links > MAX_SYMLINKS {
+                walk.enter(next);
+            } else if walk.follow(&next.inode.target).is_err() {
                 return Err(Error::Invalid(format!("{} has too many symbolic links", path.display())));
             }
-
-            if next.inode.target.starts_with(b"/") {
-                trail.truncate(1);
-            }
-            left.extend(components(&next.inode.target));
         }
-        trail.pop().ok_or_else(absent)
+        Ok(walk.here().cloned().unwrap_or(root))
     }
 
     /// The next entries of a directory, and the last name read; `None` at its end.
@@ -245,11 +230,6 @@ impl Image {
 
 fn is_named(volume: &Volume, name: &[u8]) -> bool {
     volume.name.as_bytes() == name || format!("{}@{}", volume.name, volume.id).as_bytes() == name
-}
-
-/// The parts of a path, the last first.
-fn components(path: &[u8]) -> Vec<Bytes> {
-    path.rsplit(|byte| *byte == b'/').filter(|part| !matches!(*part, b"" | b".")).map(Bytes::copy_from_slice).collect()
 }
 
 /// The records of one space.

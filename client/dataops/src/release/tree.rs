@@ -1,13 +1,14 @@
 //! Checks that a list of files is a self-contained tree. Pure.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
+
+use weft_core::path_walk::PathWalk;
 
 use super::{Content, Entry, MANIFEST};
 use crate::path;
 
 /// The most entries of a version.
 pub(super) const MAX_ENTRIES: usize = 1_000_000;
-const MAX_SYMLINKS: u32 = 40;
 
 /// Entries must be sorted, lie in listed directories, and have no symlink that leads out of the tree.
 pub(super) fn check(entries: &[Entry]) -> Result<(), String> {
@@ -31,32 +32,21 @@ pub(super) fn check(entries: &[Entry]) -> Result<(), String> {
 }
 
 /// Resolves a path as the kernel would. Counting `..` is not enough, since it may follow another symlink.
-fn follow<'a>(known: &HashMap<&str, &'a Content>, start: &'a str) -> Result<(), &'static str> {
-    const LEAVES: &str = "leads out of the tree: --follow-symlinks publishes what it leads to";
-
-    let mut left = start.split('/').collect::<VecDeque<_>>();
-    let mut done = Vec::new();
-    let mut followed = 0;
-    while let Some(part) = left.pop_front() {
-        match part {
-            "" | "." => continue,
-            ".." => {
-                done.pop().ok_or(LEAVES)?;
-                continue;
-            }
-            name => done.push(name),
+fn follow(known: &HashMap<&str, &Content>, start: &str) -> Result<(), &'static str> {
+    let mut walk = PathWalk::<String>::new(start.as_bytes());
+    while let Some(name) = walk.next_name()
+        && !walk.has_escaped()
+    {
+        let name = String::from_utf8_lossy(&name);
+        let next = walk.here().map_or_else(|| name.to_string(), |dir| path::join(dir, &name));
+        match known.get(next.as_str()) {
+            Some(Content::Symlink { target }) => walk.follow(target.as_bytes()).map_err(|_| "is part of a loop")?,
+            _ => walk.enter(next),
         }
+    }
 
-        if let Some(Content::Symlink { target }) = known.get(done.join("/").as_str()) {
-            followed += 1;
-            if target.starts_with('/') {
-                return Err(LEAVES);
-            } else if followed > MAX_SYMLINKS {
-                return Err("is part of a loop");
-            }
-            done.pop();
-            target.rsplit('/').for_each(|part| left.push_front(part));
-        }
+    if walk.has_escaped() {
+        return Err("leads out of the tree: --follow-symlinks publishes what it leads to");
     }
     Ok(())
 }

@@ -6,7 +6,6 @@
 //!   never promoted, cloned or mirrored onwards.
 //! - A snapshot is published only when the data of its kept paths is local.
 
-use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -20,14 +19,13 @@ use crate::namespace::inode::{Dirent, ExtentBody, Kind};
 use crate::namespace::records;
 use crate::namespace::relocate;
 use crate::namespace::tx::Tx;
+use crate::path_walk::PathWalk;
 use crate::refusal::Refusal;
 use crate::storage::junctions::{entries, link_target};
 use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 use crate::{codec, keys};
 
-/// The most symbolic links on one path.
-const MAX_LINKS: usize = 40;
 /// The most records that one page of a walk reads.
 const PAGE_RECORDS: usize = 512;
 /// The most bytes of a report.
@@ -131,34 +129,23 @@ pub(super) fn drop_reports(tx: &mut Tx<'_>, before: &MirrorState, state: &Mirror
 /// # Errors
 /// The store failed.
 pub fn resolve(view: &dyn View, volume: VolumeId, path: &str) -> Result<Option<(Ino, String)>, ViewError> {
-    let parts = |path: &[u8]| path.split(|byte| *byte == b'/').map(<[u8]>::to_vec).collect::<Vec<_>>();
-    let mut left = VecDeque::from(parts(path.as_bytes()));
-    let mut way: Vec<(Ino, Name)> = Vec::new();
-    let mut links = 0;
+    let mut walk = PathWalk::<(Ino, Name)>::new(path.as_bytes());
+    let here = |walk: &PathWalk<(Ino, Name)>| walk.here().map_or(Ino::ROOT, |(ino, _)| *ino);
 
-    while let Some(part) = left.pop_front() {
-        if part == b".." && way.pop().is_none() {
-            return Ok(None);
-        }
-        if matches!(&part[..], b"" | b"." | b"..") {
-            continue;
-        }
-
-        let dir = way.last().map_or(Ino::ROOT, |(ino, _)| *ino);
+    while let Some(part) = walk.next_name() {
         let Ok(name) = Name::parse(part) else { return Ok(None) };
-        let Some(Dirent::Inode { ino, .. }) = records::dirent(view, volume, dir, &name)? else { return Ok(None) };
+        let Some(Dirent::Inode { ino, .. }) = records::dirent(view, volume, here(&walk), &name)? else {
+            return Ok(None);
+        };
         match link_target(view, volume, ino)? {
-            None => way.push((ino, name)),
-            Some(target) if target.starts_with(b"/") || links == MAX_LINKS => return Ok(None),
-            Some(target) => {
-                links += 1;
-                parts(&target).into_iter().rev().for_each(|part| left.push_front(part));
-            }
+            None => walk.enter((ino, name)),
+            Some(target) if walk.follow(&target).is_ok() => {}
+            Some(_) => return Ok(None),
         }
     }
 
-    let names: Vec<_> = way.iter().map(|(_, name)| String::from_utf8_lossy(name.as_bytes())).collect();
-    Ok(Some((way.last().map_or(Ino::ROOT, |(ino, _)| *ino), names.join("/"))))
+    let names: Vec<_> = walk.trail().iter().map(|(_, name)| String::from_utf8_lossy(name.as_bytes())).collect();
+    Ok((!walk.has_escaped()).then(|| (here(&walk), names.join("/"))))
 }
 
 /// A walk over the extent records below a volume's kept paths. The volume's names must not change meanwhile.
