@@ -15,6 +15,7 @@
 
 mod cache;
 pub mod catalog;
+mod csv_dialect;
 mod deprecated;
 mod dir;
 pub mod env;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{header, text};
+use crate::csv_dialect;
 
 /// How much of a Parquet footer is read. The schema comes first in it.
 pub(super) const MAX_SCHEMA_BYTES: usize = 256 << 10;
@@ -35,16 +36,11 @@ fn column(name: &str, kind: Option<&str>) -> Column {
 /// The first rows of a CSV file, from its start, in whichever encoding and with whichever delimiter it was saved.
 pub fn csv_rows(start: &[u8], most: usize) -> Result<Vec<Vec<String>>, String> {
     let text = text::decode(start)?;
-    let text = text.trim_start_matches('\n');
-    // Excel's way to name the delimiter.
-    let (text, delimiters) = match text.strip_prefix("sep=").and_then(|rest| rest.split_once('\n')) {
-        Some((named, rest)) if named.len() == 1 => (rest, named.as_bytes()),
-        _ => (text, &b",;\t|"[..]),
-    };
+    let (delimiters, text) = csv_dialect::delimiters(text.trim_start_matches('\n'));
 
     let rows = |delimiter: &u8| {
-        let mut reader = csv::ReaderBuilder::new();
-        reader.has_headers(false).flexible(true).trim(csv::Trim::All).delimiter(*delimiter);
+        let mut reader = csv_dialect::reader(*delimiter);
+        reader.trim(csv::Trim::All);
         reader.from_reader(text.as_bytes()).into_records().take(most).flatten().collect::<Vec<_>>()
     };
     // The right delimiter splits most rows alike.

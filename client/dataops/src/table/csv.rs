@@ -6,12 +6,12 @@
 use std::collections::HashSet;
 use std::io::{BufRead, Read, Seek, Write};
 
-use ::csv::{ReaderBuilder, StringRecord};
+use ::csv::StringRecord;
 
 use super::cell::{ColumnType, Notation};
 use super::{ImportOptions, Json, key};
+use crate::csv_dialect::{self, reader};
 
-const DELIMITERS: [u8; 4] = *b"\t;,|";
 /// The header must be within this many rows and bytes.
 const MAX_TITLE_ROWS: usize = 50;
 const START_BYTES: u64 = 1 << 20;
@@ -80,9 +80,7 @@ pub(super) fn to_json_lines(
 
 impl Layout {
     fn find(start: &str, field: &str, given: Option<u8>) -> Result<Layout, String> {
-        // Excel's way to name the delimiter.
-        let named = start.strip_prefix("sep=").and_then(|rest| rest.bytes().next());
-        let delimiters = given.or(named).map_or(DELIMITERS.to_vec(), |delimiter| vec![delimiter]);
+        let delimiters = if given.is_some() { given.as_slice() } else { csv_dialect::delimiters(start).0 };
         let rows = |delimiter: u8| {
             reader(delimiter).from_reader(start.as_bytes()).into_records().take(MAX_TITLE_ROWS).flatten()
         };
@@ -171,12 +169,6 @@ fn position(header: &[String], name: &str) -> Option<usize> {
     let name = tidy(name);
     let like = || header.iter().position(|other| other.to_lowercase() == name.to_lowercase());
     header.iter().position(|other| other == name).or_else(like).filter(|_| !name.is_empty())
-}
-
-fn reader(delimiter: u8) -> ReaderBuilder {
-    let mut builder = ReaderBuilder::new();
-    builder.has_headers(false).flexible(true).delimiter(delimiter);
-    builder
 }
 
 /// Joined files have a byte order mark in the middle.
