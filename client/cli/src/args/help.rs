@@ -28,12 +28,13 @@ pub(super) fn finish(command: Command) -> Command {
     if std::io::stdout().is_terminal() { command } else { command.term_width(WIDTH) }
 }
 
-/// Rewrites the examples of the subcommands that a group shares with `weft model`.
+/// Rewrites the examples of the subcommands that a group shares with `weft model`. Those that rank by metrics are left out.
 fn examples_of(group: Command, path: &str) -> Command {
     let name = format!("weft {} ", group.get_name());
     group.mut_subcommands(|command| match command.get_after_help().map(ToString::to_string) {
         Some(text) if !text.contains(&name) => {
-            command.after_help(text.replace("weft model ", &name).replace("/models/churn", path))
+            let lines: Vec<&str> = text.lines().filter(|line| !line.contains("--sort")).collect();
+            command.after_help(lines.join("\n").replace("weft model ", &name).replace("/models/churn", path))
         }
         _ => command,
     })

@@ -593,7 +593,7 @@ mod tests {
 
     #[test]
     fn accepts_loosely_written_lists_and_durations() {
-        let cli = parse(&["user", "add", "ada", "--group", "a, b,", "--days", "2 weeks"]).unwrap();
+        let cli = parse(&["user", "add", "ada", "--group", "a, b,", "--for", "2 weeks"]).unwrap();
         let Command::User(WithJson { command: UserCommand::Add { groups, days, .. }, .. }) = cli.command else {
             panic!("user add")
         };

@@ -166,7 +166,8 @@ Example:
 The token also identifies the cluster that the new node should trust. Treat it like a password.")]
     Token {
         /// Lifetime of the token: seconds, or a duration such as 1h30m
-        #[arg(long, default_value_t = 3600, value_name = "SECONDS", value_parser = values::seconds(1..=2_592_000))]
+        #[arg(long, visible_alias = "for", default_value_t = 3600, value_name = "SECONDS")]
+        #[arg(value_parser = values::seconds(1..=2_592_000))]
         expires: u32,
     },
     /// Manage reusable secrets, with which nodes join and gateways get credentials without an operator

@@ -83,7 +83,7 @@ no copy: `weft user renew` issues another. If it was stolen, revoke the user.")]
         #[arg(long, value_name = "N", default_value_t = 0, hide = true)]
         qos: u32,
         /// Lifetime of the credential, in days
-        #[arg(long, default_value_t = 365, value_parser = values::days)]
+        #[arg(long, visible_alias = "for", default_value_t = 365, value_parser = values::days)]
         days: u32,
         /// The algorithm of the credential's key
         #[arg(long, value_enum, value_name = "TYPE", default_value_t = KeyType::Ed25519, ignore_case = true)]
@@ -118,7 +118,7 @@ Mounts reload their credential file every two seconds, so replacing it with `mv`
         /// The user name
         name: String,
         /// Lifetime of the credential, in days
-        #[arg(long, default_value_t = 365, value_parser = values::days)]
+        #[arg(long, visible_alias = "for", default_value_t = 365, value_parser = values::days)]
         days: u32,
         /// The algorithm of the credential's key
         #[arg(long, value_enum, value_name = "TYPE", default_value_t = KeyType::Ed25519, ignore_case = true)]
