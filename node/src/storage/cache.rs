@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use lru::LruCache;
 use parking_lot::Mutex;
 use weft_core::checksum::first_bad_block;
 use weft_core::ids::{ChunkId, ClientId, SpaceId};
@@ -73,39 +74,37 @@ impl Entry {
 
 #[derive(Default)]
 struct Index {
-    /// Each chunk's pool, and the number of its last use.
-    places: BTreeMap<Key, (u64, u64)>,
-    entries: BTreeMap<(u64, u64), Entry>,
+    /// Each chunk's pool.
+    places: BTreeMap<Key, u64>,
+    pools: BTreeMap<u64, LruCache<Key, Entry>>,
     pool_bytes: BTreeMap<u64, u64>,
-    uses: u64,
 }
 
 impl Index {
     fn insert(&mut self, entry: Entry) {
         self.remove(entry.key);
-        self.uses += 1;
-        self.places.insert(entry.key, (entry.pool, self.uses));
-        self.entries.insert((entry.pool, self.uses), entry);
+        self.places.insert(entry.key, entry.pool);
+        self.pools.entry(entry.pool).or_insert_with(LruCache::unbounded).put(entry.key, entry);
         *self.pool_bytes.entry(entry.pool).or_default() += entry.file_bytes();
     }
 
     fn remove(&mut self, key: Key) -> Option<Entry> {
-        let entry = self.entries.remove(&self.places.remove(&key)?)?;
+        let entry = self.pools.get_mut(&self.places.remove(&key)?)?.pop(&key)?;
         self.pool_bytes.entry(entry.pool).and_modify(|bytes| *bytes -= entry.file_bytes());
         Some(entry)
     }
 
     fn touch(&mut self, key: Key) -> Option<Entry> {
-        self.remove(key).inspect(|entry| self.insert(*entry))
+        self.pools.get_mut(self.places.get(&key)?)?.get(&key).copied()
     }
 
     /// Takes out the oldest entries of a pool until it is within `budget`.
     fn shrink(&mut self, pool: u64, budget: u64) -> Vec<Entry> {
         let mut evicted = Vec::new();
         while self.pool_bytes.get(&pool).is_some_and(|bytes| *bytes > budget)
-            && let Some((_, oldest)) = self.entries.range((pool, 0)..=(pool, u64::MAX)).next()
+            && let Some((&oldest, _)) = self.pools.get(&pool).and_then(LruCache::peek_lru)
         {
-            evicted.extend(self.remove(oldest.key));
+            evicted.extend(self.remove(oldest));
         }
         evicted
     }

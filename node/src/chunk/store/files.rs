@@ -1,36 +1,32 @@
 //! An LRU cache of open segment files.
 
-use std::collections::BTreeMap;
+use std::num::NonZero;
 use std::sync::Arc;
+
+use lru::LruCache;
 
 use crate::env::DiskFile;
 
-const MAX_OPEN_FILES: usize = 256;
+const MAX_OPEN_FILES: NonZero<usize> = NonZero::new(256).unwrap();
 
-#[derive(Default)]
-pub(crate) struct Files {
-    open: BTreeMap<u64, (Arc<dyn DiskFile>, u64)>,
-    used: u64,
+pub(crate) struct Files(LruCache<u64, Arc<dyn DiskFile>>);
+
+impl Default for Files {
+    fn default() -> Files {
+        Files(LruCache::new(MAX_OPEN_FILES))
+    }
 }
 
 impl Files {
     pub(super) fn get(&mut self, number: u64) -> Option<Arc<dyn DiskFile>> {
-        self.used += 1;
-        let (file, used) = self.open.get_mut(&number)?;
-        *used = self.used;
-        Some(file.clone())
+        self.0.get(&number).cloned()
     }
 
     pub(crate) fn insert(&mut self, number: u64, file: Arc<dyn DiskFile>) {
-        self.used += 1;
-        self.open.insert(number, (file, self.used));
-        if self.open.len() > MAX_OPEN_FILES {
-            let oldest = self.open.iter().min_by_key(|(_, (_, used))| *used).map(|(number, _)| *number);
-            oldest.map(|number| self.open.remove(&number));
-        }
+        self.0.put(number, file);
     }
 
     pub(crate) fn remove(&mut self, number: u64) {
-        self.open.remove(&number);
+        self.0.pop(&number);
     }
 }
