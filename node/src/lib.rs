@@ -19,6 +19,7 @@ mod health;
 pub mod http;
 pub mod identity;
 mod image;
+mod leader;
 mod level;
 pub mod map;
 pub mod meta;

@@ -45,6 +45,7 @@ use self::export::Views;
 use self::fetch::Downloads;
 use self::rounds::Rounds;
 use crate::governance::origin;
+use crate::leader::ask_leader;
 use crate::meta::copier::Copier;
 use crate::meta::{Group, Groups};
 use crate::trust::auth;
@@ -168,14 +169,6 @@ impl Images {
         Ok(())
     }
 
-    /// The nodes that may answer for a group, the likeliest first.
-    fn candidates(&self, id: GroupId) -> Vec<NodeId> {
-        let leader = self.groups.group(id).and_then(|group| group.leader());
-        let map = self.copier.map.get();
-        let replicas = map.group(id).into_iter().flat_map(|group| &group.replicas).map(|replica| replica.node);
-        leader.into_iter().chain(replicas.filter(|node| Some(*node) != leader)).collect()
-    }
-
     async fn call_node(&self, node: NodeId, group: GroupId, ask: &ImageAsk) -> Result<ImageReply, Refusal> {
         if node == self.copier.site.node_state.identity.node {
             return self.answer(Sender::default(), group, ask.clone()).await;
@@ -199,20 +192,18 @@ impl ImageCalls for Images {
 
     async fn call(&self, group: GroupId, ask: ImageAsk) -> Result<ImageReply, Refusal> {
         let until = Instant::now() + SEARCH_TIMEOUT;
-        let mut last = Refusal::NotLeader { group, leader: None };
-        while Instant::now() < until {
-            for node in self.candidates(group) {
-                match self.call_node(node, group, &ask).await {
-                    Err(Refusal::NotLeader { .. }) => {}
-                    Err(refusal @ (Refusal::NotServed { .. } | Refusal::Unknown { .. } | Refusal::Busy { .. })) => {
-                        last = refusal;
-                    }
-                    reply => return reply,
-                }
+        loop {
+            let likely = self.groups.group(group).and_then(|group| group.leader());
+            match ask_leader(&self.copier.map.get(), group, likely, |node| self.call_node(node, group, &ask)).await {
+                Err(
+                    Refusal::NotLeader { .. }
+                    | Refusal::NotServed { .. }
+                    | Refusal::Unknown { .. }
+                    | Refusal::Busy { .. },
+                ) if Instant::now() < until => tokio::time::sleep(RETRY_DELAY).await,
+                reply => return reply,
             }
-            tokio::time::sleep(RETRY_DELAY).await;
         }
-        Err(last)
     }
 }
 

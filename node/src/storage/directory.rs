@@ -10,13 +10,12 @@ use weft_proto::convert::Envelope;
 use weft_proto::storage::{send, unexpected};
 
 use super::Storage;
+use crate::leader::ask_leader;
 
 /// The time that one node gets to answer a request that needs only its records.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which the copy is compared with the cluster map, even if that does not change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The nodes that are tried for one request.
-const TRIES: usize = 5;
 
 impl Storage {
     /// The copy. Its version is 0 until the first one has arrived.
@@ -88,27 +87,8 @@ impl Storage {
         ask: &StorageAsk,
         timeout: Duration,
     ) -> Result<StorageReply, Refusal> {
-        let map = self.map.get();
-        let replicas = map.group(group).map(|known| known.replicas.clone()).unwrap_or_default();
-        let mut others = replicas.into_iter().map(|replica| replica.node);
-        let known = self.groups.as_ref().and_then(|groups| groups.group(group)?.leader());
-
-        let mut next = known.or_else(|| others.next());
-        let mut last = Refusal::NotLeader { group, leader: None };
-        for _ in 0..TRIES {
-            let Some(node) = next else { break };
-            last = match self.ask_node(node, group, ask, timeout).await {
-                Err(refusal @ (Refusal::NotLeader { .. } | Refusal::NotServed { .. } | Refusal::Unknown { .. })) => {
-                    refusal
-                }
-                answer => return answer,
-            };
-            next = match last {
-                Refusal::NotLeader { leader: Some(leader), .. } if leader != node => Some(leader),
-                _ => others.find(|other| *other != node),
-            };
-        }
-        Err(last)
+        let likely = self.groups.as_ref().and_then(|groups| groups.group(group)?.leader());
+        ask_leader(&self.map.get(), group, likely, |node| self.ask_node(node, group, ask, timeout)).await
     }
 
     async fn ask_node(

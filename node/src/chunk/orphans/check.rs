@@ -18,9 +18,7 @@ use weft_proto::{PROTOCOL, pb};
 use super::{PAGE, RPC_TIMEOUT, Span};
 use crate::chunk::index::ChunkKey;
 use crate::chunk::server::Shared;
-
-/// Nodes tried for one page before it is left to the next round.
-const TRIES: usize = 4;
+use crate::leader::ask_leader;
 
 /// A group's answer. The fate of a chunk in neither set is still open.
 #[derive(Default)]
@@ -103,25 +101,7 @@ async fn ask(shared: &Shared, space: SpaceId, chunks: &[ChunkId]) -> Result<Verd
 }
 
 async fn ask_group(shared: &Shared, group: GroupId, space: SpaceId, chunks: &[ChunkId]) -> Result<Verdicts, Refusal> {
-    let map = shared.map.get();
-    let replicas = map.group(group).map(|known| known.replicas.clone());
-    let mut nodes = replicas.unwrap_or_default().into_iter().map(|replica| replica.node);
-    let mut next: Option<NodeId> = nodes.next();
-    let mut refused = Refusal::Unknown { why: format!("no replica of group {group} is known") };
-    for _ in 0..TRIES {
-        let Some(node) = next else { break };
-        match ask_node(shared, node, group.0, space, chunks).await {
-            Ok(verdicts) => return Ok(verdicts),
-            Err(refusal) => {
-                next = match &refusal {
-                    Refusal::NotLeader { leader: Some(leader), .. } if *leader != node => Some(*leader),
-                    _ => nodes.next(),
-                };
-                refused = refusal;
-            }
-        }
-    }
-    Err(refused)
+    ask_leader(&shared.map.get(), group, None, |node| ask_node(shared, node, group.0, space, chunks)).await
 }
 
 async fn ask_node(
