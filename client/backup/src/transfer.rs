@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use weft_proto::rate::RateLimiter;
 
 use crate::error::{Error, Result};
 
@@ -24,9 +23,7 @@ pub trait Progress: Send + Sync {
 #[derive(Default)]
 pub struct Transfer {
     progress: Option<Arc<dyn Progress>>,
-    bytes_per_s: Option<u64>,
-    /// When all bytes so far are paid for: a leaky bucket.
-    free_at: Mutex<Option<Instant>>,
+    limiter: RateLimiter,
     pub(crate) skips_unreadable: bool,
     pub(crate) skips_damaged: bool,
     damaged: Mutex<BTreeSet<PathBuf>>,
@@ -42,7 +39,7 @@ impl Transfer {
     /// Limits the average rate of what is written to the repository, and of the chunks read from it; 0 is no limit.
     #[must_use]
     pub fn limited(self, bytes_per_s: u64) -> Transfer {
-        Transfer { bytes_per_s: Some(bytes_per_s).filter(|rate| *rate > 0), ..self }
+        Transfer { limiter: RateLimiter::new(bytes_per_s), ..self }
     }
 
     /// Whether to read a backup although the erasures and revocations of a later one cannot be applied.
@@ -68,7 +65,7 @@ impl Transfer {
     }
 
     pub(crate) fn bytes_per_s(&self) -> Option<u64> {
-        self.bytes_per_s
+        self.limiter.is_limited().then(|| self.limiter.bytes_per_s())
     }
 
     pub(crate) fn expect(&self, bytes: u64) {
@@ -85,13 +82,7 @@ impl Transfer {
 
     /// Waits until the limit allows `bytes` more.
     pub(crate) async fn pace(&self, bytes: u64) {
-        let Some(rate) = self.bytes_per_s else { return };
-        let until = {
-            let mut free_at = self.free_at.lock();
-            let from = free_at.map_or(Instant::now(), |free_at| free_at.max(Instant::now()));
-            *free_at.insert(from + Duration::from_secs_f64(bytes as f64 / rate as f64))
-        };
-        tokio::time::sleep_until(until).await;
+        self.limiter.pay(bytes).await;
     }
 }
 

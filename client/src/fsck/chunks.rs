@@ -1,14 +1,13 @@
 //! Compares the referenced chunks with the chunks stored on the servers, as a merge join of sorted, paginated lists.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::Instant;
 use weft_core::ids::{ChunkId, ClientId, PgId, ReplicaId, SpaceId};
 use weft_core::machine::ReferencedChunk;
 use weft_core::site::{MemberState, Pg};
 use weft_proto::pb;
+use weft_proto::rate::RateLimiter;
 
 use super::cursor::{Cursor, Key};
 use super::report::{Degraded, FsckReport, Surplus};
@@ -55,7 +54,7 @@ pub(super) async fn check(
     watch: ProgressCallback<'_>,
 ) -> Result<Suspects> {
     let pgs: BTreeMap<PgId, Pg> = rpc.map().pgs.iter().map(|pg| (pg.id, pg.clone())).collect();
-    let pace = RateLimiter { bytes_per_s: options.bytes_per_s, since: Instant::now(), moved: 0 };
+    let pace = RateLimiter::new(options.bytes_per_s);
     let mut walk = Comparison {
         rpc,
         scope,
@@ -186,7 +185,7 @@ impl Comparison<'_> {
             }
         }
 
-        self.pace.wait(bytes).await;
+        self.pace.pay(bytes).await;
     }
 
     /// Processes the remaining batches and the rest of each cursor.
@@ -310,22 +309,4 @@ pub(super) fn serving(pg: &Pg) -> impl Iterator<Item = ReplicaId> {
 pub(super) fn before(space: SpaceId) -> Option<Key> {
     let last = ChunkId { client: ClientId(u64::MAX), counter: u64::MAX };
     space.0.checked_sub(1).map(|below| (SpaceId(below), last))
-}
-
-/// Rate limiter for verification.
-struct RateLimiter {
-    bytes_per_s: u64,
-    since: Instant,
-    moved: u64,
-}
-
-impl RateLimiter {
-    /// Accounts for `bytes` and sleeps until the average rate is within the limit.
-    async fn wait(&mut self, bytes: u64) {
-        self.moved += bytes;
-        if self.bytes_per_s > 0 {
-            let due = Duration::from_secs_f64(self.moved as f64 / self.bytes_per_s as f64);
-            tokio::time::sleep_until(self.since + due).await;
-        }
-    }
 }

@@ -7,8 +7,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use parking_lot::Mutex;
-use tokio::time::Instant;
 use weft_core::checksum::first_bad_block;
 use weft_core::ids::{ChunkId, ClientId, ReplicaId};
 use weft_core::limits::BLOCK;
@@ -161,44 +159,6 @@ pub(super) fn whole_chunk(key: ChunkKey, len: u32, reach: pb::Reach) -> pb::GetR
     }
 }
 
-/// Limits a byte rate, like a token bucket.
-pub(crate) struct RateLimiter {
-    bytes_per_s: u64,
-    free_at: Mutex<Option<Instant>>,
-}
-
-impl RateLimiter {
-    /// Maximum unused time that is credited. Needed because timers fire later than a small transfer takes.
-    const BURST: Duration = Duration::from_millis(10);
-
-    /// A limit of `bytes_per_s`; 0 means unlimited.
-    pub(crate) fn new(bytes_per_s: u64) -> RateLimiter {
-        RateLimiter { bytes_per_s, free_at: Mutex::new(None) }
-    }
-
-    /// Whether there is a limit.
-    pub(crate) fn is_limited(&self) -> bool {
-        self.bytes_per_s > 0
-    }
-
-    /// Waits until `bytes` may be transferred.
-    pub(crate) async fn wait(&self, bytes: u64) {
-        if self.bytes_per_s == 0 {
-            return;
-        }
-        let now = Instant::now();
-        let begin = {
-            let mut free_at = self.free_at.lock();
-            let begin = free_at.unwrap_or(now).max(now.checked_sub(RateLimiter::BURST).unwrap_or(now));
-            *free_at = Some(begin + Duration::from_secs_f64(bytes as f64 / self.bytes_per_s as f64));
-            begin
-        };
-        if begin > now {
-            tokio::time::sleep_until(begin).await;
-        }
-    }
-}
-
 /// Awaits a member's reply, with a timeout.
 pub(crate) async fn answered<T>(call: impl Future<Output = Result<T, tonic::Status>>) -> Result<T, Refusal> {
     match tokio::time::timeout(RPC_TIMEOUT, call).await {
@@ -241,36 +201,5 @@ mod tests {
         assert!(is_passed_over(NodeStatus::Failed, &unreadable));
         assert!(!is_passed_over(NodeStatus::Up, &unreadable));
         assert!(!is_passed_over(NodeStatus::Failed, &Refusal::Unknown { why: String::new() }));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn small_transfers_reach_the_configured_rate() {
-        let pace = RateLimiter::new(25_000_000);
-        let since = Instant::now();
-        for _ in 0..20_000 {
-            pace.wait(1250).await;
-        }
-        assert!((990..1010).contains(&since.elapsed().as_millis()), "{:?}", since.elapsed());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_configured_rate_is_not_exceeded() {
-        let about = |since: Instant, ms: u64| (ms..ms + 20).contains(&(since.elapsed().as_millis() as u64));
-        let pace = RateLimiter::new(1000);
-        let since = Instant::now();
-        for _ in 0..5 {
-            pace.wait(500).await;
-        }
-        assert!(about(since, 2000), "the first transfer is not delayed: {:?}", since.elapsed());
-        // Idle time earns at most one burst.
-        tokio::time::sleep(Duration::from_secs(60)).await;
-        let since = Instant::now();
-        for _ in 0..3 {
-            pace.wait(1000).await;
-        }
-        assert!(about(since, 1990), "{:?}", since.elapsed());
-        let since = Instant::now();
-        RateLimiter::new(0).wait(u64::MAX).await;
-        assert!(about(since, 0), "{:?}", since.elapsed());
     }
 }

@@ -57,7 +57,7 @@ pub use crate::deprecated::chunk::*;
 pub use admission::Admission;
 pub use catchup::BackfillProgress;
 pub(crate) use census::Census;
-pub(crate) use fetch::{RateLimiter, read_from_member};
+pub(crate) use fetch::read_from_member;
 pub use recover::RecoveryReport;
 pub use server::{ChunkHealth, ChunkServer, HeartbeatFacts};
 

@@ -14,9 +14,9 @@ use bytes::{Buf, BufMut};
 use tokio::time::Instant;
 use weft_core::ids::PgId;
 use weft_core::refusal::Refusal;
+use weft_proto::rate::RateLimiter;
 
 use super::audit;
-use super::fetch::RateLimiter;
 use super::index::ChunkKey;
 use super::server::Shared;
 use crate::env::Disk;

@@ -15,13 +15,13 @@ use weft_core::refusal::Refusal;
 use weft_core::site::{MemberState, Pg};
 use weft_proto::link::MESSAGE_LIMIT;
 use weft_proto::pb::chunk_server::ChunkServer as Grpc;
+use weft_proto::rate::RateLimiter;
 
 use super::admission::{Admission, AdmissionControl};
 use super::anti_entropy;
 use super::catchup::{self, BackfillProgress, CatchUp};
 use super::disk_health::{self, DiskHealth};
 use super::fencing::Fence;
-use super::fetch::RateLimiter;
 use super::gather::gather;
 use super::heal::{self, Healer};
 use super::index::ChunkKey;

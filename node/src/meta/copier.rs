@@ -16,12 +16,13 @@ use weft_core::refusal::Refusal;
 use weft_core::site::MemberState;
 use weft_core::storage::locator;
 use weft_proto::pb::Reach;
+use weft_proto::rate::RateLimiter;
 
 use super::Group;
 use super::upload::{Upload, upload, upload_to};
 use crate::chunk::index::ChunkKey;
+use crate::chunk::read_from_member;
 use crate::chunk::service::ChunkService;
-use crate::chunk::{RateLimiter, read_from_member};
 use crate::env::Rng;
 use crate::map::SharedMap;
 use crate::peers::Peers;

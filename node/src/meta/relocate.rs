@@ -22,11 +22,11 @@ use weft_core::refusal::Refusal;
 use weft_core::site::ClusterMap;
 use weft_core::storage::locator;
 use weft_proto::pb;
+use weft_proto::rate::RateLimiter;
 
 use super::copier::{Copier, Uploader};
 use super::group::Group;
 use super::groups::Groups;
-use crate::chunk::RateLimiter;
 use crate::chunk::index::ChunkKey;
 use crate::shutdown::stopped;
 

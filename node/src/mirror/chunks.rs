@@ -7,10 +7,10 @@ use weft_core::level::FeatureLevel;
 use weft_core::mirror::copies::Copy;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::refusal::Refusal;
+use weft_proto::rate::RateLimiter;
 
 use super::Mirrors;
 use super::link::{Link, RemoteChunk, unexpected};
-use crate::chunk::RateLimiter;
 use crate::meta::copier::Uploader;
 
 /// Why a chunk fetch failed.

@@ -12,11 +12,11 @@ use weft_core::namespace::relocate;
 use weft_core::refusal::Refusal;
 use weft_core::storage::locator::{self, Location};
 use weft_core::storage::{LazyMirror, LazyStatus};
+use weft_proto::rate::RateLimiter;
 
 use super::Mirrors;
 use super::link::Link;
 use super::serve::step;
-use crate::chunk::RateLimiter;
 use crate::chunk::index::ChunkKey;
 use crate::meta::Group;
 

@@ -13,9 +13,9 @@ use weft_core::limits::{BLOCK, MAX_CHUNK};
 use weft_core::mirror::Delta;
 use weft_core::mirror::frame::{MAX_TOLD, MirrorRequest, MirrorResponse, alpn_level, decode_told, encode_ask};
 use weft_core::refusal::Refusal;
+use weft_proto::rate::RateLimiter;
 
 use super::compress::{Decompressor, unpack};
-use crate::chunk::RateLimiter;
 
 /// Close codes: normal close, and untrusted peer.
 const CLOSE_NORMAL: u32 = 0;

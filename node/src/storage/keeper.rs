@@ -17,9 +17,9 @@ use weft_core::refusal::Refusal;
 use weft_core::storage::locator::{self, Listed, LocatorStep};
 use weft_core::storage::{StorageUsage, TierId};
 use weft_proto::pb;
+use weft_proto::rate::RateLimiter;
 
 use super::Storage;
-use crate::chunk::RateLimiter;
 use crate::meta::Group;
 use crate::meta::copier::Copier;
 use crate::settings::ChunkSettings;

@@ -13,6 +13,7 @@ pub mod get;
 pub mod image;
 pub mod link;
 mod put;
+pub mod rate;
 pub mod resources;
 pub mod status;
 pub mod storage;

@@ -4,9 +4,9 @@ use futures::future::BoxFuture;
 use weft_core::mirror::DestinationState;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::refusal::Refusal;
+use weft_proto::rate::RateLimiter;
 
 use super::Replicator;
-use crate::chunk::RateLimiter;
 use crate::mirror::lazy::require_lazy;
 use crate::mirror::link::Link;
 

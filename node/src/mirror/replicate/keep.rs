@@ -15,9 +15,9 @@ use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_core::storage::locator::{self, Location, LocatorStep};
 use weft_core::storage::{LazyMirror, LazyStatus, StorageAsk, StorageCommand};
+use weft_proto::rate::RateLimiter;
 
 use super::Replicator;
-use crate::chunk::RateLimiter;
 use crate::meta::copier::Uploader;
 use crate::meta::relocate::move_records;
 

@@ -15,11 +15,11 @@ use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::plan::{Action, Planner};
 use weft_core::mirror::{DeltaCursor, DestinationState, MirrorStep, State, Transfer};
 use weft_core::refusal::Refusal;
+use weft_proto::rate::RateLimiter;
 
 use super::neighbours::find_near;
 use super::pages::{BYTES, ReceivedPage, Wanted, apply_entries, origins_of};
 use super::{CHECK_INTERVAL, INITIAL_BACKOFF, Replicator, gone};
-use crate::chunk::RateLimiter;
 use crate::meta::Group;
 use crate::meta::copier::Uploader;
 use crate::mirror::chunks::FetchError;

@@ -13,10 +13,10 @@ use weft_core::mirror::verify::{self, PendingComparison};
 use weft_core::mirror::{Check, DeltaCursor, DestinationState, MirrorStep};
 use weft_core::namespace::inode::ExtentBody;
 use weft_core::refusal::Refusal;
+use weft_proto::rate::RateLimiter;
 
 use super::pages::RECORDS;
 use super::{Replicator, gone};
-use crate::chunk::RateLimiter;
 use crate::chunk::index::ChunkKey;
 use crate::mirror::chunks::{FetchError, digest_of, remote_digest};
 use crate::mirror::link::{Link, RemoteChunk, unexpected};
