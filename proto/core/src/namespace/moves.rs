@@ -308,6 +308,31 @@ pub(crate) fn fork(view: &dyn View, space: SpaceId, clone: VolumeId) -> Result<O
     records::get(view, &keys::clone_fork(space, clone))
 }
 
+/// The inode number from which a volume and the one in which a record was made name different inodes; `None` if that is
+/// unknown. It is the lowest [`fork`] among the clones that were made since their last common origin.
+pub(crate) fn divergence(view: &dyn View, volume: VolumeId, record: &MoveRecord) -> Result<Option<Ino>, Fail> {
+    let space = records::head(view, volume)?.space;
+    let own = origins(view, volume)?;
+
+    let mut other = vec![record.volume];
+    if record.volume.0 & FOREIGN != 0 {
+        // A mirror has the numbers of its source.
+        other.clear();
+        for &each in &own {
+            other.extend(view.get(&keys::restriction_cursor(space, each))?.map(|_| each));
+        }
+    } else if view.get(&keys::head(record.volume))?.is_some() {
+        other = origins(view, record.volume)?;
+    }
+
+    let Some(common) = own.iter().rfind(|each| other.contains(each)) else { return Ok(None) };
+    let mut forks = Vec::new();
+    for &clone in own.iter().chain(&other).filter(|each| *each > common) {
+        forks.extend(fork(view, space, clone)?);
+    }
+    Ok(forks.into_iter().min())
+}
+
 /// Notes the [`origins`] and the [`fork`] of a new clone.
 pub(crate) fn inherit(out: &mut Overlay<'_>, space: SpaceId, origin: VolumeId, clone: VolumeId) -> Result<(), Fail> {
     if machine::has_level(out, FeatureLevel::REFERENCES)? {

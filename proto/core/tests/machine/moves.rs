@@ -675,6 +675,28 @@ fn a_clone_reports_the_moved_files_that_it_has_deleted_and_none_that_only_share_
 }
 
 #[test]
+fn a_clone_of_a_clone_reports_no_file_whose_number_its_origin_has_given_out() {
+    let Scene { mut world, open, secret, file, snapshot } = Scene::new(World::new());
+    let clone = world.clone_from(VOLUME, &snapshot);
+    world.change_in(clone, Op::Create { parent: open, name: name("own"), mode: 0o666, exclusive: true }).unwrap();
+    let second = take(&mut world.group, clone, "second");
+    let nested = world.clone_from(clone, &second);
+
+    let later = world.make(open, "later", false);
+    take(&mut world.group, VOLUME, "t");
+    for (deleted, moved) in [("file", "file"), ("own", "later")] {
+        world.change_in(nested, Op::Unlink { parent: open, name: name(deleted) }).unwrap();
+        assert!(world.rename_in(VOLUME, open, moved, secret, moved));
+    }
+    world.follow();
+    world.reap();
+
+    let (moved, _) = world.judge("ada", nested, |judge| judge.moved_inodes("p", &Bytes::new())).unwrap().unwrap();
+    let has = |ino| moved.iter().any(|inode| inode.ino == ino);
+    assert!(has(file) && !has(later), "{moved:?}");
+}
+
+#[test]
 fn copies_are_closed_behind_entries_that_stay_in_the_queue() {
     let Scene { mut world, open, secret, .. } = Scene::new(World::new());
     let files: Vec<Ino> = (0..1100).map(|nth| world.make(open, &nth.to_string(), false)).collect();

@@ -13,7 +13,7 @@ use crate::keys;
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::Kind;
-use crate::namespace::moves::{MoveRecord, MoveSummary, fork, insert};
+use crate::namespace::moves::{MoveRecord, MoveSummary, divergence, insert};
 use crate::namespace::records::{self, damaged};
 use crate::namespace::restrictions::Restriction;
 use crate::refusal::Refusal;
@@ -148,9 +148,7 @@ impl Judge<'_> {
             return Ok(own.btime == inode.time);
         }
 
-        let space = self.space()?;
-        let last_fork = fork(self.view, space, self.volume)?.max(fork(self.view, space, record.volume)?);
-        Ok(last_fork.is_none_or(|fork| inode.ino < fork))
+        Ok(divergence(self.view, self.volume, record)?.is_none_or(|first| inode.ino < first))
     }
 
     fn has_policy(&self, sources: &PolicySources, policy: &str) -> Result<bool, Fail> {
