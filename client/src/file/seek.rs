@@ -36,16 +36,23 @@ impl FileState {
     pub(super) async fn fingerprint(self: &Arc<Self>, cred: &Cred, mut span: Span) -> Result<u64> {
         let mut hasher = DefaultHasher::new();
         while !span.is_empty() {
-            for (part, source) in self.first_sources(cred, span).await? {
-                match source {
-                    Source::Zero => {}
-                    Source::Bytes(bytes) => (part.start, bytes).hash(&mut hasher),
-                    Source::Chunk { place, at, .. } => (part.start, part.end, place.chunk, at).hash(&mut hasher),
-                }
-                span.start = part.end;
-            }
+            let sources = self.first_sources(cred, span).await?;
+            span.start = sources.last().map_or(span.end, |(part, _)| part.end);
+            hash(&sources, &mut hasher);
         }
         Ok(hasher.finish())
+    }
+
+    /// The [`FileState::fingerprint`] in this version, if the cache has it. Opening a file fetches a page of its map.
+    pub(super) fn cached_fingerprint(&self, span: Span, version: u64) -> Option<u64> {
+        let inner = self.lock();
+        if span.is_empty() || inner.attr.as_ref()?.version != version {
+            return None;
+        }
+
+        let mut hasher = DefaultHasher::new();
+        hash(&inner.sources(span).ok()?, &mut hasher);
+        Some(hasher.finish())
     }
 
     /// The sources of a span from its start, as far as one page of the extent map reaches.
@@ -67,6 +74,16 @@ impl Inner {
         match self.sources(span) {
             Err(end) if end > span.start => self.sources(Span { end, ..span }).ok(),
             all => all.ok(),
+        }
+    }
+}
+
+fn hash(sources: &[(Span, Source)], hasher: &mut DefaultHasher) {
+    for (part, source) in sources {
+        match source {
+            Source::Zero => {}
+            Source::Bytes(bytes) => (part.start, bytes).hash(hasher),
+            Source::Chunk { place, at, .. } => (part.start, part.end, place.chunk, at).hash(hasher),
         }
     }
 }

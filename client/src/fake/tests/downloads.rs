@@ -58,3 +58,49 @@ fn a_change_of_the_bytes_ends_a_download() {
     }
     assert!(!survives(async |file| _ = file.truncate(2 * PIECE).await.unwrap()));
 }
+
+/// A sparse file of two pieces, and a handle of another client.
+async fn sparse(fake: &Fake) -> (File, File) {
+    let written = new_file(&fake.client().await.volume("root").await.unwrap(), "file").await;
+    written.truncate(2 * PIECE).await.unwrap();
+
+    let volume = fake.client().await.volume("root").await.unwrap();
+    let file = volume.open(&Cred::root(), written.ino(), true, false).await.unwrap();
+    (written, file)
+}
+
+async fn confirm_later(download: &mut Download, file: &File, offset: u64) -> bool {
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    download.confirm(&file.read_parts(offset, PIECE as usize).await.unwrap()).await.is_ok()
+}
+
+#[test]
+fn a_change_outside_the_range_may_precede_the_first_piece() {
+    run(async {
+        let fake = Fake::new(1);
+        let (written, file) = sparse(&fake).await;
+        let mut download = Download::new(file.clone(), PIECE..2 * PIECE);
+
+        written.write_at(0, Bytes::from_static(b"header")).await.unwrap();
+        written.sync().await.unwrap();
+        assert!(confirm_later(&mut download, &file, PIECE).await);
+    });
+}
+
+#[test]
+fn a_change_that_is_undone_ends_a_download_that_has_seen_it() {
+    run(async {
+        let fake = Fake::new(1);
+        let (written, file) = sparse(&fake).await;
+        let mut download = Download::new(file.clone(), 0..2 * PIECE);
+
+        written.write_at(0, Bytes::from(vec![7; 3 * PIECE as usize])).await.unwrap();
+        written.sync().await.unwrap();
+        assert!(confirm_later(&mut download, &file, 0).await);
+
+        for offset in [0, PIECE] {
+            allocate(&written, AllocateMode::PunchHole, offset).await;
+        }
+        assert!(!confirm_later(&mut download, &file, PIECE).await);
+    });
+}
