@@ -64,7 +64,8 @@ impl Client {
     /// the total.
     ///
     /// # Errors
-    /// Resolving the path, reading the file or writing the target failed. The target may be partly written.
+    /// Resolving the path, reading the file or writing the target failed, or the file was truncated or overwritten meanwhile.
+    /// The target may be partly written.
     pub async fn copy_out<W>(
         &self,
         cred: &Cred,
@@ -81,9 +82,13 @@ impl Client {
         }
 
         let file = from.volume.open(cred, from.found.ino, true, false).await?;
+        let size = file.attr().await?.size;
+        let mut download = crate::Download::new(file.clone(), 0..size);
+
         let mut at = 0u64;
-        loop {
-            let bytes = file.read_at(at, BUFFER_BYTES).await?;
+        while at < size {
+            let bytes = file.read_at(at, (size - at).min(BUFFER_BYTES as u64) as usize).await?;
+            download.confirm(std::slice::from_ref(&bytes)).await?;
             if bytes.is_empty() {
                 break;
             }

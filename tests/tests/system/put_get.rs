@@ -95,6 +95,24 @@ fn get_writes_to_pipes_and_descriptors_and_never_replaces_them() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
+fn get_fails_if_its_source_is_overwritten_and_not_if_it_grows() {
+    let mut cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    let mount = cluster.mount();
+    let file = mount.path.join("f");
+    shell.run("head -c 16M /dev/zero | tr '\\0' a | weft put - /f");
+
+    // The reader outwaits the attributes that `get` has cached.
+    let get = |flags: &str| {
+        let write = format!("echo b | dd of={} {flags} conv=notrunc,fsync status=none", text(&file));
+        format!("set -o pipefail; weft get /f - | {{ head -c 1 >/dev/null; {write}; sleep 2; cat >/dev/null; }}")
+    };
+    shell.run(&get("oflag=append"));
+    shell.fails(&get("bs=1M seek=15"), "overwritten");
+}
+
+#[test]
 fn get_fills_no_symlink_inside_its_target() {
     let cluster = Cluster::start(1);
     let shell = cluster.shell();

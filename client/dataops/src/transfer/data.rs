@@ -7,37 +7,24 @@ use std::path::{Path, PathBuf};
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use weft_client::fs::Fs;
-use weft_client::{Attr, SetAttr};
+use weft_client::{Download, SetAttr};
 
 use super::Observer;
 use super::local::LocalFile;
 use super::target::set_local_attributes;
-use crate::error::{At, Error, Result};
+use crate::error::{At, Result};
 
 const PIECE_BYTES: usize = 1 << 20;
 
 pub(super) enum Reader {
     Stream(Box<dyn AsyncRead + Send + Unpin>),
     Local(Box<LocalFile>),
-    Cluster { file: weft_client::File, at_open: Length },
-}
-
-/// What shows that a file in the cluster has been truncated.
-#[derive(Clone, Copy)]
-pub(super) struct Length {
-    size: u64,
-    generation: u32,
-}
-
-impl Length {
-    pub(super) fn of(attr: &Attr) -> Length {
-        Length { size: attr.size, generation: attr.generation }
-    }
-
-    /// Whether it was truncated while `copied` bytes were read. Appending to it is allowed, as for a log.
-    fn was_truncated(self, copied: u64, now: Length) -> bool {
-        now.generation != self.generation || copied < self.size || now.size < copied
-    }
+    /// Reads the `size` bytes that the file had when it was opened.
+    Cluster {
+        file: weft_client::File,
+        size: u64,
+        download: Box<Download>,
+    },
 }
 
 pub(super) enum Writer {
@@ -86,14 +73,7 @@ impl FileCopy<'_> {
         match self.reader {
             Reader::Stream(_) => {}
             Reader::Local(file) => file.check_unchanged(size).await.at(self.from)?,
-            Reader::Cluster { file, at_open } => {
-                let now = Length::of(&file.attr().await.at(self.from)?);
-                if at_open.was_truncated(size, now) {
-                    let why = "was truncated while it was being read: wait for its writer, and retry";
-                    return Err(Error::Conflict(format!("{} {why}", self.from.display())));
-                }
-                file.close().await.at(self.from)?;
-            }
+            Reader::Cluster { file, .. } => file.close().await.at(self.from)?,
         }
         self.writer.close((written_to < size).then_some(size), times, fs, self.to).await?;
         Ok(size)
@@ -106,9 +86,16 @@ impl Reader {
         match self {
             Reader::Stream(_) => Ok(Some(offset..u64::MAX)),
             Reader::Local(file) => file.seek_data(offset).await.at(path),
-            Reader::Cluster { file, .. } => {
-                let Some(start) = file.seek_data(offset).await.at(path)? else { return Ok(None) };
-                Ok(Some(start..file.seek_hole(start).await.at(path)?.unwrap_or(start)))
+            Reader::Cluster { size, .. } if offset == *size => Ok(None),
+            Reader::Cluster { file, size, download } => {
+                let start = file.seek_data(offset).await.at(path)?.unwrap_or(*size).min(*size);
+                if start > offset {
+                    download.confirm_hole(start - offset).await.at(path)?;
+                }
+                if start == *size {
+                    return Ok(None);
+                }
+                Ok(Some(start..file.seek_hole(start).await.at(path)?.unwrap_or(start).min(*size)))
             }
         }
     }
@@ -118,7 +105,11 @@ impl Reader {
         match self {
             Reader::Stream(stream) => read_piece(stream, len).await.at(path),
             Reader::Local(file) => file.read(offset, len).await.at(path),
-            Reader::Cluster { file, .. } => file.read_at(offset, len).await.at(path),
+            Reader::Cluster { file, download, .. } => {
+                let piece = file.read_at(offset, len).await.at(path)?;
+                download.confirm(std::slice::from_ref(&piece)).await.at(path)?;
+                Ok(piece)
+            }
         }
     }
 
@@ -126,7 +117,7 @@ impl Reader {
         match self {
             Reader::Stream(_) => Ok(0),
             Reader::Local(file) => file.size().await.at(path),
-            Reader::Cluster { file, .. } => Ok(file.attr().await.at(path)?.size),
+            Reader::Cluster { size, .. } => Ok(*size),
         }
     }
 }
@@ -187,22 +178,5 @@ impl Writer {
                 Ok(())
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_source_may_grow_but_not_shrink() {
-        let at_open = Length { size: 10, generation: 1 };
-        let was_truncated = |copied, size, generation| at_open.was_truncated(copied, Length { size, generation });
-
-        assert!(!was_truncated(10, 10, 1));
-        assert!(!was_truncated(12, 15, 1));
-        assert!(was_truncated(4, 4, 1), "the copy is short");
-        assert!(was_truncated(10, 4, 1), "the copy may be padded");
-        assert!(was_truncated(10, 10, 2), "it was emptied and written again");
     }
 }

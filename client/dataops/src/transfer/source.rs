@@ -11,9 +11,9 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use walkdir::WalkDir;
 use weft_client::fs::Fs;
-use weft_client::{Ino, Kind, Refusal, Resolved, SetAttr, SetTime, Timestamp, Volume};
+use weft_client::{Download, Ino, Kind, Refusal, Resolved, SetAttr, SetTime, Timestamp, Volume};
 
-use super::data::{Length, Reader};
+use super::data::Reader;
 use super::local::LocalFile;
 use crate::error::{At, Error, Result, blocking};
 
@@ -129,8 +129,9 @@ impl Source {
         match &self.location {
             Location::Cluster { volume, ino } => {
                 let file = volume.open(fs.cred(), *ino, true, false).await.at(&self.path)?;
-                let at_open = Length::of(&file.attr().await.at(&self.path)?);
-                Ok(Reader::Cluster { file, at_open })
+                let size = file.attr().await.at(&self.path)?.size;
+                let download = Box::new(Download::new(file.clone(), 0..size));
+                Ok(Reader::Cluster { file, size, download })
             }
             Location::Local => Ok(Reader::Local(Box::new(LocalFile::open(&self.path).await?))),
         }
