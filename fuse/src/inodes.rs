@@ -78,6 +78,8 @@ struct Node<V> {
     size_sent: Option<Instant>,
     /// Requests in flight whose reply may change the size: the offset of a read, or `None` for a GETATTR.
     refreshes: Vec<Option<u64>>,
+    /// When its pages were last dropped during a GETATTR, whose size the kernel then discards.
+    overtaken: Option<Instant>,
     /// The owner, group and mode last sent to the kernel.
     permissions: (u32, u32, u16),
     /// Whether it was looked up under a name that ends in `-shm`.
@@ -107,6 +109,7 @@ impl<V> Node<V> {
             resized: None,
             size_sent: None,
             refreshes: Vec::new(),
+            overtaken: None,
             permissions: (0, 0, 0),
             shm: false,
             pages_end: 0,
@@ -303,6 +306,20 @@ impl<V: Clone> InodeTable<V> {
                 found.refreshes.swap_remove(index);
             }
         });
+    }
+
+    /// The pages are about to be dropped in the background.
+    pub(crate) fn dropping_pages(&self, node: NodeId) {
+        self.with(node, |found| {
+            if found.refreshes.contains(&None) {
+                found.overtaken = Some(Instant::now());
+            }
+        });
+    }
+
+    /// Whether the kernel would discard a new size in the reply to a GETATTR that has begun at this time.
+    pub(crate) fn discards_size(&self, node: NodeId, began: Instant, size: u64) -> bool {
+        self.with(node, |found| found.overtaken.is_some_and(|at| at >= began) && found.size != Some(size))
     }
 
     /// Whether such a read is in flight below `offset`.

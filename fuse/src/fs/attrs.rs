@@ -7,12 +7,13 @@ use weft_client::{Attr, SetAttr};
 
 use super::set_id::cleared_mode;
 use super::{FsResult, MAX_ATTEMPTS, State};
-use crate::request::{Attributes, HandleId, NodeId, Process, SetAttributes};
+use crate::request::{Attributes, Errno, HandleId, NodeId, Process, SetAttributes};
 
 impl State {
     pub(super) async fn getattr(&self, process: Process, node: NodeId) -> FsResult<Attributes> {
         let place = self.inode_ref(node)?;
         let cred = self.cred(process);
+        let began = Instant::now();
         let _refresh = self.begin_refresh(node, None);
         let mut left = MAX_ATTEMPTS;
         loop {
@@ -26,6 +27,10 @@ impl State {
 
             let unchanged = self.inodes.unchanged_since(node, asked);
             if unchanged || left == 0 {
+                // The kernel repeats a call by path after this error.
+                if self.inodes.discards_size(node, began, attr.size) {
+                    return Err(Errno(libc::ESTALE));
+                }
                 self.reconcile(node, &attr).await;
                 let ttl = if unchanged { self.attr_ttl(node, &place.volume, &attr, at) } else { Duration::ZERO };
                 return Ok(self.attributes(&place, attr, ttl));

@@ -6,6 +6,7 @@
 //!   size.
 //! - Background invalidations wait, for a bounded time, until a refresh of the size has completed. A read counts as one
 //!   if it may come back short, because that is how the kernel learns that a file has shrunk.
+//! - A GETATTR that outlasts that time fails if it has a new size.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,6 +85,7 @@ impl State {
                     waited < MAX_REVALIDATION && fs.inodes.is_revalidating(node, MAX_DEFERRAL)
                 };
                 if !must_wait {
+                    fs.inodes.dropping_pages(node);
                     before(&fs, node);
                 }
                 !must_wait

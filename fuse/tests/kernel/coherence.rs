@@ -376,5 +376,24 @@ async fn a_read_after_a_write_gets_the_new_size_from_a_slow_cluster() {
         rig.site.delay_queries(0);
     }
     assert_eq!(sizes, [25_000, 20_000]);
+
+    // After five seconds the pages go anyway, and the kernel discards the size.
+    let here = File::create(rig.path(0).join("late")).unwrap();
+    here.sync_all().unwrap();
+    let mut there = OpenOptions::new().read(true).write(true).open(rig.path(1).join("late")).unwrap();
+    here.write_all_at(&[1; 20_000], 0).and_then(|()| here.sync_all()).unwrap();
+
+    let mut bytes = vec![0; 50_000];
+    rig.site.delay_queries(6000);
+    let late = std::thread::scope(|scope| {
+        let reader = scope.spawn(|| there.write_all(&[2; 5000]).and_then(|()| there.read_at(&mut bytes, 0)));
+        std::thread::sleep(Duration::from_secs(6));
+        rig.site.delay_queries(0);
+        reader.join().unwrap().map_err(|error| error.raw_os_error())
+    });
+    assert!(matches!(late, Ok(20_000) | Err(Some(libc::ESTALE))), "{late:?}");
+    assert_eq!(there.read_at(&mut bytes, 0).unwrap(), 20_000);
+
+    drop((here, there));
     rig.stop().await;
 }
