@@ -570,3 +570,13 @@ def test_the_client_verifies_what_it_has_downloaded(api, repo, tmp_path):
     api.snapshot_download(repo, local_dir=tmp_path)
     verified = api.verify_repo_checksums(repo, local_dir=tmp_path)
     assert (verified.checked_count, verified.mismatches) == (2, [])
+
+
+# Last, because it changes the numbers of all later versions in the cluster.
+def test_the_last_commit_is_found_across_skipped_numbers(api, repo):
+    first = put(api, repo, "old", b"a").oid
+    weft("cluster", "skip-numbers")
+    put(api, repo, "new", b"a")
+
+    assert "2" not in weft("ls", f"/models/{repo}").split()
+    assert api.get_paths_info(repo, "old", expand=True)[0].last_commit.oid == first

@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 use weft_dataops::release::{Content, Tree};
 
 use super::dialect::Dialect;
-use super::{Repo, read};
+use super::{Repo, no_repository, read};
 use crate::error::Result;
 
 /// How far back one request looks: in versions, and in their entries together.
-const MAX_VERSIONS: u64 = 1000;
+const MAX_VERSIONS: usize = 1000;
 const MAX_ENTRIES: usize = 1_000_000;
 /// How much of that it reads at once.
 const VERSIONS_AHEAD: usize = 16;
@@ -25,15 +25,20 @@ pub(super) async fn add(repo: &Repo<'_>, tree: &Tree, dialect: Dialect, listed: 
     let mut since = describe(tree, dialect);
     let mut entries = 0;
 
+    // Numbers are skipped after a failover or a restore.
+    let summary = repo.releases.summary(&repo.path).await.map_err(no_repository)?;
+    let mut earlier = summary.map(|summary| summary.versions).unwrap_or_default();
+    earlier.retain(|version| *version < tree.version());
+
     // Large manifests are read one at a time.
     let ahead = (ENTRIES_AHEAD / tree.entries().len().max(1)).clamp(1, VERSIONS_AHEAD);
-    let read = |version: u64| async move { (version, repo.readable_tree(&version.to_string()).await) };
+    let read = |version: u64| async move { repo.readable_tree(&version.to_string()).await };
     // Whole batches, so that no read stands still, with what it has locked, while the loop follows a symlink.
-    let batches = stream::iter((1..tree.version()).rev().map(read)).chunks(ahead).then(join_all);
+    let batches = stream::iter(earlier.into_iter().rev().take(MAX_VERSIONS).map(read)).chunks(ahead).then(join_all);
     let mut trees = pin!(batches.flat_map(stream::iter));
 
-    while let Some((version, older)) = trees.next().await {
-        if unchanged.is_empty() || tree.version() - version > MAX_VERSIONS || entries > MAX_ENTRIES {
+    while let Some(older) = trees.next().await {
+        if unchanged.is_empty() || entries > MAX_ENTRIES {
             break;
         }
         let Some(older) = older? else { continue };
