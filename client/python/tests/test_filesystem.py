@@ -108,7 +108,7 @@ def test_an_exception_discards_a_file_inside_a_standard_one(client, root, wrap):
 
 @pytest.mark.parametrize("compression", [None, "gzip"])
 @pytest.mark.parametrize("mode", ["w", "wb"])
-def test_a_successful_exit_or_a_closed_generator_stores_the_file(client, root, mode, compression):
+def test_a_successful_exit_or_a_closed_generator_stores_the_file(client, root, mode, compression, capfd):
     url = f"weft://{root}/a"
     data = "whole" if mode == "w" else b"whole"
 
@@ -124,6 +124,7 @@ def test_a_successful_exit_or_a_closed_generator_stores_the_file(client, root, m
                 generator.throw(ending)
 
             is_bare = (opener, mode, compression) == (client.fs.open, "wb", None)
+            assert ("was not stored" in capfd.readouterr().err) == (is_bare and ending.args != (1,))
             if ending.args == (1,) or is_bare:
                 assert not client.fs.exists(url)
             else:

@@ -18,7 +18,7 @@ from fsspec.spec import AbstractBufferedFile
 from weft import _native
 from weft._settings import Settings
 from weft._transactions import DeferredAppend
-from weft._unwinding import is_opened_by_library, is_unwinding
+from weft._unwinding import is_failure, is_opened_by_library, is_unwinding
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
@@ -248,6 +248,8 @@ class Writer(io.BufferedIOBase):
         # Half a binary file is of no use, and a signal handler may have called `sys.exit(0)`.
         if kind is not None:
             self._abandon()
+            # No traceback or exit status will tell of it.
+            self._is_unattended |= not is_failure(error)
         self.close()
 
     def _dealloc_warn(self, wrapper: object) -> None:
