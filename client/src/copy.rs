@@ -82,16 +82,14 @@ impl Client {
         }
 
         let file = from.volume.open(cred, from.found.ino, true, false).await?;
-        let size = file.attr().await?.size;
-        let mut download = crate::Download::new(file.clone(), 0..size);
+        let baseline = crate::Baseline::of(&file)?;
+        let size = baseline.attr().size;
+        let mut download = crate::Download::begin(baseline, 0..size).await?;
 
         let mut at = 0u64;
         while at < size {
             let bytes = file.read_at(at, (size - at).min(BUFFER_BYTES as u64) as usize).await?;
             download.confirm(std::slice::from_ref(&bytes)).await?;
-            if bytes.is_empty() {
-                break;
-            }
 
             target.write_all(&bytes).await.map_err(|error| local("cannot write the target", &error))?;
             at += bytes.len() as u64;

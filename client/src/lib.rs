@@ -133,7 +133,7 @@ pub use diff::{ChangeKind, Difference, Differences};
 pub use drain::DrainStatus;
 pub use env::{ClientEnv, Credential, CredentialError, VerifyError};
 pub use error::{Error, Result};
-pub use file::{Download, File};
+pub use file::{Baseline, Download, File};
 pub use identities::{Caller, Identities};
 pub use image::ImportStatus;
 pub use mirror_wait::MirrorWait;

@@ -9,6 +9,7 @@
 //! - A commit references only durable chunks.
 
 mod audit;
+mod baseline;
 mod dirty;
 mod download;
 mod erasure;
@@ -49,7 +50,7 @@ use crate::error::{Error, Result};
 use crate::meta::Failed;
 use crate::session::{Session, is_session_end};
 use crate::volume::Volume;
-use download::Contents;
+pub use baseline::Baseline;
 pub use download::Download;
 use erasure::ErasureCheck;
 use map::Map;
@@ -80,8 +81,6 @@ struct Handle {
     /// Whether one has been. Later reads do not wait for their reports.
     is_audited: AtomicBool,
     erasure: Mutex<ErasureCheck>,
-    /// At the open.
-    contents: Option<Contents>,
     /// Whether reads leave the atime as it is.
     keeps_atime: AtomicBool,
 }
@@ -227,7 +226,6 @@ impl File {
             Reported { failures: errors.failures, losses: errors.losses }
         };
         let page_losses = state.lock().errors.page_losses;
-        let contents = state.cached_attr().as_ref().map(Contents::of);
         File {
             handle: Arc::new(Handle {
                 // An open file stays in its volume.
@@ -243,7 +241,6 @@ impl File {
                 is_audited: AtomicBool::new(false),
                 keeps_atime: AtomicBool::new(false),
                 erasure: Mutex::new(ErasureCheck::at_open()),
-                contents,
             }),
         }
     }

@@ -155,6 +155,24 @@ impl FileState {
         })
     }
 
+    /// Reads from an earlier extent map, whose chunks may be gone.
+    pub(super) async fn read_sources(
+        self: &Arc<Self>,
+        cred: &Cred,
+        sources: Vec<(Span, Source)>,
+    ) -> Result<Vec<Bytes>> {
+        let mut ticketed_to = sources.first().map_or(0, |(part, _)| part.start);
+        let end = sources.last().map_or(0, |(part, _)| part.end);
+        loop {
+            match self.gather(self.parts(sources.clone(), false), false).await {
+                Err(Error::Refused(Refusal::Denied)) if ticketed_to < end => {
+                    ticketed_to = self.fetch_map(cred, ticketed_to).await?;
+                }
+                result => return result,
+            }
+        }
+    }
+
     /// Splits sources at the boundaries of cached pieces.
     fn parts(self: &Arc<Self>, sources: Vec<(Span, Source)>, whole_pieces: bool) -> Vec<Part> {
         let mut parts = Vec::with_capacity(sources.len());

@@ -1,6 +1,5 @@
-//! Walks over a file's extent map: `SEEK_DATA` and `SEEK_HOLE`, for copying sparse files, and a fingerprint of a range.
+//! Walks over a file's extent map: `SEEK_DATA` and `SEEK_HOLE`, for copying sparse files.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use weft_core::entry::Cred;
@@ -32,31 +31,8 @@ impl FileState {
         Ok((hole && offset < size).then_some(size))
     }
 
-    /// A hash of where the bytes of a span are stored. Chunks never change, so an equal hash means equal bytes.
-    pub(super) async fn fingerprint(self: &Arc<Self>, cred: &Cred, mut span: Span) -> Result<u64> {
-        let mut hasher = DefaultHasher::new();
-        while !span.is_empty() {
-            let sources = self.first_sources(cred, span).await?;
-            span.start = sources.last().map_or(span.end, |(part, _)| part.end);
-            hash(&sources, &mut hasher);
-        }
-        Ok(hasher.finish())
-    }
-
-    /// The [`FileState::fingerprint`] in this version, if the cache has it. Opening a file fetches a page of its map.
-    pub(super) fn cached_fingerprint(&self, span: Span, version: u64) -> Option<u64> {
-        let inner = self.lock();
-        if span.is_empty() || inner.attr.as_ref()?.version != version {
-            return None;
-        }
-
-        let mut hasher = DefaultHasher::new();
-        hash(&inner.sources(span).ok()?, &mut hasher);
-        Some(hasher.finish())
-    }
-
     /// The sources of a span from its start, as far as one page of the extent map reaches.
-    async fn first_sources(self: &Arc<Self>, cred: &Cred, span: Span) -> Result<Vec<(Span, Source)>> {
+    pub(super) async fn first_sources(self: &Arc<Self>, cred: &Cred, span: Span) -> Result<Vec<(Span, Source)>> {
         for _ in 0..MAX_MAP_FETCHES {
             let cached = self.lock().cached_sources(span);
             if let Some(sources) = cached {
@@ -70,20 +46,10 @@ impl FileState {
 }
 
 impl Inner {
-    fn cached_sources(&self, span: Span) -> Option<Vec<(Span, Source)>> {
+    pub(super) fn cached_sources(&self, span: Span) -> Option<Vec<(Span, Source)>> {
         match self.sources(span) {
             Err(end) if end > span.start => self.sources(Span { end, ..span }).ok(),
             all => all.ok(),
-        }
-    }
-}
-
-fn hash(sources: &[(Span, Source)], hasher: &mut DefaultHasher) {
-    for (part, source) in sources {
-        match source {
-            Source::Zero => {}
-            Source::Bytes(bytes) => (part.start, bytes).hash(hasher),
-            Source::Chunk { place, at, .. } => (part.start, part.end, place.chunk, at).hash(hasher),
         }
     }
 }

@@ -10,6 +10,7 @@ use weft_core::refusal::Refusal;
 use super::error::at;
 use super::{File, Fs, Result, STEP};
 use crate::governance::is_too_new;
+use crate::{Baseline, Download};
 
 /// The permission bits that a copy gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +29,7 @@ impl Fs {
     /// Within a volume, and between a volume and its clones, the copy shares the source's chunks, so no data moves.
     /// From a snapshot or an unrelated volume the data is read and written again. Holes are kept either way.
     ///
-    /// The copy is not a point in time if the source is being written. It fails if the source is truncated.
+    /// The copy has one state of the source. It fails if a writer truncates or overwrites what has yet to be copied.
     pub async fn copy(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<u64> {
         self.copy_with(from, to, CopyMode::Source, &mut |_| {}).await
     }
@@ -44,7 +45,9 @@ impl Fs {
         let from = from.as_ref();
         let to = to.as_ref();
         let mut source = self.open(from).await?;
-        let attr = source.metadata().await?;
+        let baseline = Baseline::of(source.handle()).map_err(at(from))?;
+        let attr = baseline.attr().clone();
+        let download = Download::begin(baseline, 0..attr.size).await.map_err(at(from))?;
 
         let mut target = self.create_atomic(to).await?;
         let final_mode = match mode {
@@ -82,6 +85,10 @@ impl Fs {
                 }));
             }
             target.set_len(attr.size).await?;
+        }
+        if !Box::pin(download.matches(target.handle())).await.map_err(at(from))? {
+            let why = "it was overwritten meanwhile".into();
+            return Err(at(from)(crate::Error::Local { what: "cannot copy", why }));
         }
 
         target.handle().setattr(&self.cred, mode(final_mode & 0o777)).await.map_err(at(to))?;

@@ -11,7 +11,7 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use walkdir::WalkDir;
 use weft_client::fs::Fs;
-use weft_client::{Download, Ino, Kind, Refusal, Resolved, SetAttr, SetTime, Timestamp, Volume};
+use weft_client::{Baseline, Download, Ino, Kind, Refusal, Resolved, SetAttr, SetTime, Timestamp, Volume};
 
 use super::data::Reader;
 use super::local::LocalFile;
@@ -129,8 +129,9 @@ impl Source {
         match &self.location {
             Location::Cluster { volume, ino } => {
                 let file = volume.open(fs.cred(), *ino, true, false).await.at(&self.path)?;
-                let size = file.attr().await.at(&self.path)?.size;
-                let download = Box::new(Download::new(file.clone(), 0..size));
+                let baseline = Baseline::of(&file).at(&self.path)?;
+                let size = baseline.attr().size;
+                let download = Box::new(Download::begin(baseline, 0..size).await.at(&self.path)?);
                 Ok(Reader::Cluster { file, size, download })
             }
             Location::Local => Ok(Reader::Local(Box::new(LocalFile::open(&self.path).await?))),

@@ -8,7 +8,7 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use http::{HeaderValue, Method, Response, StatusCode, header};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::{JoinError, JoinHandle};
-use weft_client::{Caller, Download, Kind, Refusal, Resources, fs};
+use weft_client::{Baseline, Caller, Download, Kind, Refusal, Resources, fs};
 use weft_listener::{for_caller, start_download};
 
 use crate::call::Call;
@@ -68,6 +68,8 @@ pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str, hash: Opt
     if attr.kind == Kind::Directory {
         return Err(fs::Error::new(path, Refusal::IsDirectory { ino: attr.ino }).into());
     }
+    let baseline = Baseline::of(file.handle()).map_err(|cause| fs::Error::new(path, cause))?;
+    let attr = baseline.attr();
     let size = attr.size;
 
     let etag = match hash {
@@ -111,9 +113,10 @@ pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str, hash: Opt
     };
 
     let sent = if call.head.method == Method::HEAD { 0..0 } else { start..end };
+    let download = Download::begin(baseline, sent.clone()).await.map_err(|cause| fs::Error::new(path, cause))?;
     let pieces = read_ahead(sent.step_by(DOWNLOAD_PIECE_BYTES as usize).map(read), &SPARE_PIECES);
     // A slow client takes a piece long after it was read.
-    let state = (pieces.boxed(), Download::new(file.handle().clone(), start..end), path.to_string());
+    let state = (pieces.boxed(), download, path.to_string());
     let pieces = stream::try_unfold(state, |(mut pieces, mut download, path)| async move {
         let Some(piece) = pieces.try_next().await? else { return Ok(None) };
         download.confirm(std::slice::from_ref(&piece)).await.map_err(|cause| fs::Error::new(&path, cause))?;

@@ -8,7 +8,7 @@ use s3s::crypto::{Checksum, Md5};
 use s3s::dto::CompletedPart;
 use s3s::{S3Result, s3_error};
 use weft_client::fs::Fs;
-use weft_client::{Attr, Digest, File};
+use weft_client::{Attr, Baseline, Digest, File};
 
 use crate::body::text;
 use crate::checksum::{self, Algorithm, Checksums};
@@ -100,7 +100,8 @@ impl Upload<'_> {
             return Ok(known.clone());
         }
         let audit = audit_of(part.stored.attr.nlink > 1);
-        let sum = checksum_of(&[(self.open(&part.stored).await?, 0..part.stored.attr.size)], algorithm, audit).await?;
+        let sum =
+            checksum_of(&[(self.contents(&part.stored).await?, 0..part.stored.attr.size)], algorithm, audit).await?;
         part.checksums.insert(algorithm.header(), sum.clone());
         Ok(sum)
     }
@@ -167,7 +168,7 @@ impl Upload<'_> {
         }
         let mut files = Vec::new();
         for part in parts {
-            files.push((self.open(&part.stored).await?, 0..part.stored.attr.size));
+            files.push((self.contents(&part.stored).await?, 0..part.stored.attr.size));
         }
         let audit = audit_of(parts.iter().any(|part| part.stored.attr.nlink > 1));
         checksum_of(&files, algorithm, audit).await
@@ -266,8 +267,13 @@ impl Upload<'_> {
     }
 
     /// The chunks of a snapshot cannot be shared at another offset.
+    async fn contents(&self, part: &Stored) -> S3Result<Baseline> {
+        Baseline::of(&self.open(part).await?).s3()
+    }
+
     async fn copy_bytes(&self, part: &Stored, target: &File, offset: u64) -> S3Result<()> {
-        copy_bytes(self.open(part).await?, 0..part.attr.size, target, offset, audit_of(part.attr.nlink > 1)).await?;
+        copy_bytes(self.contents(part).await?, 0..part.attr.size, target, offset, audit_of(part.attr.nlink > 1))
+            .await?;
         target.flush().await.s3()
     }
 }

@@ -9,7 +9,7 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use s3s::dto::{ETag, ETagCondition, StreamingBlob, Timestamp};
 use s3s::{Body, S3Result, s3_error};
-use weft_client::{Attr, Caller, Download, Error, File, Kind};
+use weft_client::{Attr, Baseline, Caller, Download, Error, File, Kind};
 
 use crate::bucket::Bucket;
 use crate::checksum::{Algorithm, Checksums};
@@ -22,7 +22,7 @@ const PIECE_BYTES: u64 = 1 << 20;
 /// An open object. It keeps its content when its key is overwritten or deleted.
 pub(crate) struct Object {
     /// `None` for a directory, and for content that is computed.
-    pub(crate) file: Option<File>,
+    pub(crate) contents: Option<Baseline>,
     pub(crate) computed: Bytes,
     pub(crate) attr: Attr,
     pub(crate) metadata: Metadata,
@@ -64,9 +64,10 @@ impl Bucket {
 
             // The file may have been replaced and reclaimed since the lookup.
             if let Some(file) = volume.open(cred, attr.ino, true, false).await.found()? {
-                let attr = file.attr().await.s3()?;
+                let contents = Baseline::of(&file).s3()?;
+                let attr = contents.attr().clone();
                 let metadata = Metadata::read(&volume, cred, &attr).await?;
-                return Ok(Object { file: Some(file), computed: Bytes::new(), attr, metadata });
+                return Ok(Object { contents: Some(contents), computed: Bytes::new(), attr, metadata });
             }
         }
         Err(s3_error!(NoSuchKey))
@@ -77,7 +78,7 @@ impl Object {
     /// It has the times of the inode, but not the digest.
     pub(crate) fn computed(bytes: Bytes, attr: Attr) -> Object {
         let attr = Attr { size: bytes.len() as u64, extension: None, ..attr };
-        Object { file: None, computed: bytes, attr, metadata: Metadata::default() }
+        Object { contents: None, computed: bytes, attr, metadata: Metadata::default() }
     }
 
     pub(crate) fn etag(&self) -> ETag {
@@ -127,23 +128,26 @@ impl Object {
         let known = self.metadata.checksums.get(&algorithm.header());
         let sum = match known.filter(|sum| range == (0..self.attr.size) && !sum.contains('-')) {
             Some(known) => known.clone(),
-            None => checksum_of(self.file.clone().map(|file| (file, range)).as_slice(), algorithm, Audit::Read).await?,
+            None => {
+                let contents = self.contents.clone().map(|contents| (contents, range));
+                checksum_of(contents.as_slice(), algorithm, Audit::Read).await?
+            }
         };
         Ok(Checksums::from([(algorithm.header(), sum)]))
     }
 
     /// The body keeps the caller's connection open, and ends with its key.
     pub(crate) async fn body(self, range: Range<u64>, caller: Caller) -> S3Result<StreamingBlob> {
-        let Some(file) = self.file else {
+        let Some(contents) = self.contents else {
             return Ok(Body::from(self.computed.slice(range.start as usize..range.end as usize)).into());
         };
         if range.end - range.start <= PIECE_BYTES {
-            let pieces: Vec<Bytes> = pieces(file, range, Audit::Read).try_collect().await.s3()?;
+            let pieces: Vec<Bytes> = pieces(contents, range, Audit::Read).try_collect().await.s3()?;
             return Ok(Body::from(if pieces.len() == 1 { pieces[0].clone() } else { pieces.concat().into() }).into());
         }
 
         // Until the response begins, a failure can still be told with its cause.
-        let mut rest = Box::pin(pieces(file, range, Audit::Read));
+        let mut rest = Box::pin(pieces(contents, range, Audit::Read));
         let first = rest.try_next().await.s3()?;
         let frames = stream::iter(first.map(Ok)).chain(rest).and_then(move |piece| {
             let caller = caller.clone();
@@ -162,10 +166,14 @@ pub(crate) enum Audit {
 }
 
 /// The checksum of ranges of files, one after the other.
-pub(crate) async fn checksum_of(ranges: &[(File, Range<u64>)], algorithm: Algorithm, audit: Audit) -> S3Result<String> {
+pub(crate) async fn checksum_of(
+    ranges: &[(Baseline, Range<u64>)],
+    algorithm: Algorithm,
+    audit: Audit,
+) -> S3Result<String> {
     let mut hasher = algorithm.hasher();
-    for (file, range) in ranges {
-        let mut pieces = std::pin::pin!(pieces(file.clone(), range.clone(), audit));
+    for (contents, range) in ranges {
+        let mut pieces = std::pin::pin!(pieces(contents.clone(), range.clone(), audit));
         while let Some(piece) = pieces.try_next().await.s3()? {
             hasher.update(&piece);
         }
@@ -174,8 +182,26 @@ pub(crate) async fn checksum_of(ranges: &[(File, Range<u64>)], algorithm: Algori
 }
 
 /// A range of a file. Fails if a writer on a mount has truncated or overwritten it meanwhile.
-pub(crate) fn pieces(file: File, range: Range<u64>, audit: Audit) -> impl Stream<Item = Result<Bytes, Error>> + Send {
-    let state = (Download::new(file.clone(), range.clone()), file, range, audit);
+pub(crate) fn pieces(
+    contents: Baseline,
+    range: Range<u64>,
+    audit: Audit,
+) -> impl Stream<Item = Result<Bytes, Error>> + Send {
+    let begin = async move {
+        let file = contents.file().clone();
+        let download = Download::begin(contents, range.clone()).await?;
+        Ok::<_, Error>(read_pieces(download, file, range, audit))
+    };
+    stream::once(begin).try_flatten()
+}
+
+fn read_pieces(
+    download: Download,
+    file: File,
+    range: Range<u64>,
+    audit: Audit,
+) -> impl Stream<Item = Result<Bytes, Error>> + Send {
+    let state = (download, file, range, audit);
     let reads =
         stream::try_unfold(state, async |(mut download, file, left, audit): (Download, File, Range<u64>, Audit)| {
             let len = (left.end - left.start).min(PIECE_BYTES);

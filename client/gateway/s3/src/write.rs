@@ -10,7 +10,9 @@ use futures::TryStreamExt;
 use http::HeaderMap;
 use s3s::dto::{ETagCondition, Timestamp};
 use s3s::{S3Result, s3_error};
-use weft_client::{Attr, Digest, Error, Expect, File, FileMetadata, Kind, Refusal, Resolved, Source, Switch};
+use weft_client::{
+    Attr, Baseline, Digest, Download, Error, Expect, File, FileMetadata, Kind, Refusal, Resolved, Source, Switch,
+};
 use weft_core::limits::MAX_INLINE;
 
 use crate::body::Content;
@@ -253,18 +255,20 @@ impl Bucket {
 
     /// A range of an object as new content for `key`. Within a volume and its clones no bytes move.
     pub(crate) async fn copy_of(&self, key: &Key, source: &Object, range: Range<u64>) -> S3Result<Unnamed> {
-        let Some(from) = source.file.as_ref().filter(|_| !range.is_empty()) else {
+        let Some(contents) = source.contents.as_ref().filter(|_| !range.is_empty()) else {
             return Ok(Unnamed::Inline(Bytes::new()));
         };
+        let from = contents.file();
+        let download = Download::begin(contents.clone(), range.clone()).await.s3()?;
 
         let target = self.new_file(key).await?;
         let is_near = from.volume().is_live() && from.volume().info().space == target.volume().info().space;
         if !(is_near && self.share(from.volume(), from.ino(), range.clone(), &target, 0).await?) {
-            copy_bytes(from.clone(), range, &target, 0, Audit::Read).await?;
+            copy_bytes(contents.clone(), range, &target, 0, Audit::Read).await?;
         }
 
-        if from.volume().getattr(self.fs.cred(), from.ino()).await.s3()?.version != source.attr.version {
-            return Err(s3_error!(OperationAborted, "the source was written to during the copy"));
+        if !download.matches(&target).await.s3()? {
+            return Err(s3_error!(OperationAborted, "the source was overwritten during the copy"));
         }
         Ok(Unnamed::File(target))
     }
@@ -306,7 +310,7 @@ impl Bucket {
 
 /// Copies a range through the gateway.
 pub(crate) async fn copy_bytes(
-    source: File,
+    source: Baseline,
     range: Range<u64>,
     target: &File,
     mut offset: u64,

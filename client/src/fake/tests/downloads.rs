@@ -1,106 +1,148 @@
-//! A download beside a writer has one state of its file, or fails.
+//! A download or a copy beside a writer has the bytes of its start, or fails.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use proptest::prelude::*;
+use weft_core::limits::MAX_MAP;
 use weft_core::namespace::op::AllocateMode;
 
 use super::files::new_file;
 use super::model::run;
 use crate::fake::Fake;
-use crate::{Cred, Download, File};
+use crate::{Baseline, Cred, Download, File};
 
-const PIECE: u64 = 64 << 10;
+const PIECE: u64 = 32 << 10;
+const SIZE: u64 = 4 * PIECE;
 
-/// Whether a download of three pieces succeeds, if the file is changed after the first.
-fn survives(change: impl AsyncFnOnce(&File)) -> bool {
-    let mut is_complete = true;
-    run(async {
-        let fake = Fake::new(1);
-        let writer = fake.client().await;
-        let written = new_file(&writer.volume("root").await.unwrap(), "file").await;
-        written.write_at(0, Bytes::from(vec![7; 3 * PIECE as usize])).await.unwrap();
-        written.sync().await.unwrap();
+#[derive(Clone, Debug)]
+enum Change {
+    /// A short one is stored inline.
+    Write {
+        offset: u64,
+        len: u64,
+        fill: u8,
+    },
+    Allocate {
+        offset: u64,
+        mode: AllocateMode,
+    },
+    Truncate(u64),
+}
 
-        let reader = fake.client().await;
-        let file = reader.volume("root").await.unwrap().open(&Cred::root(), written.ino(), true, false).await.unwrap();
-        let mut download = Download::new(file.clone(), 0..3 * PIECE);
-        download.confirm(&file.read_parts(0, PIECE as usize).await.unwrap()).await.unwrap();
-
-        change(&written).await;
-        written.sync().await.unwrap();
-        tokio::time::sleep(Duration::from_secs(2)).await;
-
-        for offset in [PIECE, 2 * PIECE] {
-            let piece = file.read_parts(offset, PIECE as usize).await.unwrap();
-            is_complete &= download.confirm(&piece).await.is_ok();
+impl Change {
+    async fn apply(&self, file: &File) {
+        match *self {
+            Change::Write { offset, len, fill } => {
+                file.write_at(offset, vec![fill; len as usize].into()).await.unwrap()
+            }
+            Change::Allocate { offset, mode } => {
+                file.volume().allocate(&Cred::root(), file.ino(), mode, offset, PIECE).await.unwrap();
+            }
+            Change::Truncate(size) => _ = file.truncate(size).await.unwrap(),
         }
-    });
-    is_complete
-}
-
-async fn allocate(file: &File, mode: AllocateMode, offset: u64) {
-    file.volume().allocate(&Cred::root(), file.ino(), mode, offset, PIECE).await.unwrap();
-}
-
-#[test]
-fn a_change_that_keeps_the_bytes_ends_no_download() {
-    assert!(survives(async |file| _ = file.append(Bytes::from_static(b"line")).await.unwrap()));
-    assert!(survives(async |file| _ = file.truncate(3 * PIECE).await.unwrap()));
-    assert!(survives(async |file| allocate(file, AllocateMode::ReserveKeepSize, 3 * PIECE).await));
-}
-
-#[test]
-fn a_change_of_the_bytes_ends_a_download() {
-    for offset in [0, 2 * PIECE] {
-        assert!(!survives(async |file| file.write_at(offset, Bytes::from_static(b"new")).await.unwrap()));
-        assert!(!survives(async |file| allocate(file, AllocateMode::PunchHole, offset).await));
+        file.sync().await.unwrap();
     }
-    assert!(!survives(async |file| _ = file.truncate(2 * PIECE).await.unwrap()));
 }
 
-/// A sparse file of two pieces, and a handle of another client.
-async fn sparse(fake: &Fake) -> (File, File) {
-    let written = new_file(&fake.client().await.volume("root").await.unwrap(), "file").await;
-    written.truncate(2 * PIECE).await.unwrap();
+fn changes(most: usize) -> impl Strategy<Value = Vec<Change>> {
+    let offset = || (0..12u64).prop_map(|half| half * PIECE / 2);
+    let len = prop::sample::select(vec![100, PIECE]);
+    let mode = prop::sample::select(vec![AllocateMode::PunchHole, AllocateMode::ReserveKeepSize]);
+    let change = prop_oneof![
+        4 => (offset(), len, 1..255u8).prop_map(|(offset, len, fill)| Change::Write { offset, len, fill }),
+        2 => (offset(), mode).prop_map(|(offset, mode)| Change::Allocate { offset, mode }),
+        1 => (3..6u64).prop_map(|pieces| Change::Truncate(pieces * PIECE)),
+    ];
+    prop::collection::vec(change, 0..most)
+}
 
+async fn created(fake: &Fake) -> File {
+    new_file(&fake.client().await.volume("root").await.unwrap(), "file").await
+}
+
+async fn opened_elsewhere(fake: &Fake, written: &File) -> File {
     let volume = fake.client().await.volume("root").await.unwrap();
-    let file = volume.open(&Cred::root(), written.ino(), true, false).await.unwrap();
-    (written, file)
+    volume.open(&Cred::root(), written.ino(), true, false).await.unwrap()
 }
 
-async fn confirm_later(download: &mut Download, file: &File, offset: u64) -> bool {
+/// Once the cached attributes have expired.
+async fn read_later(file: &File, offset: u64, len: u64) -> Bytes {
     tokio::time::sleep(Duration::from_secs(2)).await;
-    download.confirm(&file.read_parts(offset, PIECE as usize).await.unwrap()).await.is_ok()
+    file.read_at(offset, len as usize).await.unwrap()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(100))]
+
+    #[test]
+    fn a_piece_is_confirmed_exactly_if_it_has_the_bytes_of_the_start(
+        before in changes(8),
+        between in prop::collection::vec(changes(3), 3),
+    ) {
+        run(async {
+            let fake = Fake::new(1);
+            let written = created(&fake).await;
+            for change in before.iter().chain([&Change::Truncate(SIZE)]) {
+                change.apply(&written).await;
+            }
+            let old = read_later(&written, 0, SIZE).await;
+
+            let file = opened_elsewhere(&fake, &written).await;
+            let mut download = Download::begin(Baseline::of(&file).unwrap(), PIECE..SIZE).await.unwrap();
+            for (changes, offset) in between.iter().zip((PIECE..SIZE).step_by(PIECE as usize)) {
+                for change in changes {
+                    change.apply(&written).await;
+                }
+
+                let piece = read_later(&file, offset, PIECE).await;
+                let is_old = piece == old.slice(offset as usize..(offset + PIECE) as usize);
+                assert_eq!(download.confirm(&[piece]).await.is_ok(), is_old, "at {offset}");
+            }
+        });
+    }
 }
 
 #[test]
-fn a_change_outside_the_range_may_precede_the_first_piece() {
+fn a_log_with_several_pages_of_extents_may_grow_from_the_open_on() {
     run(async {
         let fake = Fake::new(1);
-        let (written, file) = sparse(&fake).await;
-        let mut download = Download::new(file.clone(), PIECE..2 * PIECE);
-
-        written.write_at(0, Bytes::from_static(b"header")).await.unwrap();
+        let written = created(&fake).await;
+        let size = 2 * (u64::from(MAX_MAP) + 100);
+        for offset in (1..size).step_by(2) {
+            written.write_at(offset, Bytes::from_static(b"x")).await.unwrap();
+        }
         written.sync().await.unwrap();
-        assert!(confirm_later(&mut download, &file, PIECE).await);
+
+        let file = opened_elsewhere(&fake, &written).await;
+        let baseline = Baseline::of(&file).unwrap();
+        Change::Write { offset: size, len: 100, fill: 1 }.apply(&written).await;
+
+        let mut download = Download::begin(baseline, 0..size).await.unwrap();
+        download.confirm(&[read_later(&file, 0, size).await]).await.unwrap();
     });
 }
 
 #[test]
-fn a_change_that_is_undone_ends_a_download_that_has_seen_it() {
+fn a_hole_and_a_copy_are_compared_once_the_file_has_changed() {
     run(async {
         let fake = Fake::new(1);
-        let (written, file) = sparse(&fake).await;
-        let mut download = Download::new(file.clone(), 0..2 * PIECE);
+        let written = created(&fake).await;
+        Change::Write { offset: PIECE, len: PIECE, fill: 1 }.apply(&written).await;
 
-        written.write_at(0, Bytes::from(vec![7; 3 * PIECE as usize])).await.unwrap();
-        written.sync().await.unwrap();
-        assert!(confirm_later(&mut download, &file, 0).await);
+        let file = opened_elsewhere(&fake, &written).await;
+        let baseline = Baseline::of(&file).unwrap();
+        let begin = async || Download::begin(baseline.clone(), 0..2 * PIECE).await.unwrap();
 
-        for offset in [0, PIECE] {
-            allocate(&written, AllocateMode::PunchHole, offset).await;
-        }
-        assert!(!confirm_later(&mut download, &file, PIECE).await);
+        Change::Write { offset: 2 * PIECE, len: 100, fill: 2 }.apply(&written).await;
+        assert!(begin().await.matches(&written).await.unwrap());
+
+        Change::Allocate { offset: PIECE, mode: AllocateMode::PunchHole }.apply(&written).await;
+        read_later(&written, 0, 1).await;
+        assert!(!begin().await.matches(&written).await.unwrap());
+
+        let mut download = begin().await;
+        download.confirm_hole(PIECE).await.unwrap();
+        download.confirm_hole(PIECE).await.unwrap_err();
     });
 }

@@ -12,7 +12,7 @@ use axum::{Extension, Form};
 use futures::StreamExt;
 use maud::{Markup, html};
 use weft_client::fs::{self, Fs};
-use weft_client::{Dirent, Flags, Ino, Kind, Name, Refusal, Resolved};
+use weft_client::{Baseline, Dirent, Download, Flags, Ino, Kind, Name, Refusal, Resolved};
 use weft_listener::{for_caller, start_download};
 
 use super::{path_of, preview, sharing};
@@ -175,7 +175,8 @@ pub(crate) async fn raw(Extension(user): Extension<User>, Extension(fs): Extensi
     if attr.kind == Kind::Directory {
         return Err(fs::Error::new(&path, Refusal::IsDirectory { ino: attr.ino }).into());
     }
-    let size = attr.size;
+    let baseline = Baseline::of(file.handle()).map_err(|cause| fs::Error::new(&path, cause))?;
+    let size = baseline.attr().size;
 
     let kind = preview::media_type(&path).filter(|_| uri.query() != Some("download"));
     let name = urlencoding::encode_binary(path.file_name().unwrap_or_default().as_bytes());
@@ -189,7 +190,8 @@ pub(crate) async fn raw(Extension(user): Extension<User>, Extension(fs): Extensi
         (CONTENT_LENGTH, size.to_string()),
     ];
 
-    let state = (weft_client::Download::new(file.handle().clone(), 0..size), file, path.clone(), 0);
+    let download = Download::begin(baseline, 0..size).await.map_err(|cause| fs::Error::new(&path, cause))?;
+    let state = (download, file, path.clone(), 0);
     let pieces = futures::stream::try_unfold(state, move |(mut download, mut file, path, offset)| async move {
         if offset == size {
             return Ok(None);
@@ -199,7 +201,7 @@ pub(crate) async fn raw(Extension(user): Extension<User>, Extension(fs): Extensi
         download.confirm(std::slice::from_ref(&piece)).await.map_err(|cause| fs::Error::new(&path, cause))?;
 
         let next = offset + piece.len() as u64;
-        Ok::<_, fs::Error>((next > offset).then_some((piece, (download, file, path, next))))
+        Ok::<_, fs::Error>(Some((piece, (download, file, path, next))))
     });
     let pieces = match user.caller {
         Some(caller) => for_caller(caller, path.clone(), pieces.boxed()),
