@@ -41,6 +41,36 @@ def test_a_download_has_one_state_of_a_file_or_fails(s3, bucket, mounted, mode, 
             body.read()
 
 
+def test_ranges_and_copies_succeed_beside_a_busy_writer_elsewhere(s3, bucket, mounted):
+    old = random.Random(1).randbytes(4 << 20)
+    s3.put_object(Bucket=bucket, Key="busy", Body=old)
+    is_done = threading.Event()
+
+    def write():
+        with open(mounted / "busy", "r+b", buffering=0) as file:
+            for n in itertools.takewhile(lambda _: not is_done.is_set(), itertools.count()):
+                os.pwrite(file.fileno(), b"%8d" % n, 0)
+                os.fsync(file.fileno())
+
+    wanted = f"bytes={1 << 20}-{len(old) - 1}"
+    upload = {"Bucket": bucket, "Key": "copy"}
+    upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+    with ThreadPoolExecutor(1) as pool:
+        writer = pool.submit(write)
+        try:
+            for _ in range(10):
+                reply = s3.get_object(Bucket=bucket, Key="busy", Range=wanted)
+                assert reply["Body"].read() == old[1 << 20 :] and reply["ResponseMetadata"]["RetryAttempts"] == 0
+            part = s3.upload_part_copy(**upload, PartNumber=1, CopySource=f"{bucket}/busy", CopySourceRange=wanted)
+        finally:
+            is_done.set()
+        writer.result()
+
+    parts = [{"PartNumber": 1, "ETag": part["CopyPartResult"]["ETag"]}]
+    s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+    assert s3.get_object(Bucket=bucket, Key="copy")["Body"].read() == old[1 << 20 :]
+
+
 def test_a_link_and_a_conditional_put_have_one_winner(s3, bucket, mounted):
     (mounted / "source").write_bytes(b"link")
     rng, winners = random.Random(1), []
