@@ -190,12 +190,25 @@ impl Tracking {
         cover(&self.fs, to, origins.policies.inherited()).await
     }
 
-    /// Whether a directory has all strict policies of a run, so that it may repeat the run's metrics.
-    pub(super) async fn is_as_closed(&self, dir: &Dir, run: &Dir) -> Result<bool> {
+    /// Makes a logged model an input of a run that scores it, if the run lacks one of its strict policies.
+    pub(super) async fn inherit_scored(&self, run: &Dir, id: RunId, model: &str) -> Result<()> {
+        let Some(parsed) = model.parse().ok().filter(|_| self.fs.client().is_authenticated()) else { return Ok(()) };
+        let inherit = async {
+            if self.is_as_closed(run, &self.model_dir(parsed).await?).await? {
+                return Ok(());
+            }
+            self.log_inputs(id, Vec::new(), &[model.into()]).await
+        };
+        // A user who may not read the model has not evaluated it.
+        visible(inherit.await).map(drop)
+    }
+
+    /// Whether a directory has all strict policies of another, so that it may repeat the other's metrics.
+    pub(super) async fn is_as_closed(&self, dir: &Dir, other: &Dir) -> Result<bool> {
         if !self.fs.client().is_authenticated() {
             return Ok(true);
         }
-        let needed = governing(&self.fs, &run.path).await?.strict;
+        let needed = governing(&self.fs, &other.path).await?.strict;
         if needed.is_empty() {
             return Ok(true);
         }

@@ -266,7 +266,7 @@ impl Tracking {
     }
 
     /// The models of a deleted experiment count as deleted.
-    async fn model_dir(&self, id: ModelId) -> Result<Dir> {
+    pub(super) async fn model_dir(&self, id: ModelId) -> Result<Dir> {
         let open = async {
             let parent = self.experiment_dir(id.experiment()).await?;
             parent.entry(ACTIVE).await?.ok_or_else(|| no_such("logged model", id))?;

@@ -43,6 +43,13 @@ impl Tracking {
                 return Ok(Some(path));
             }
         }
+
+        if is_s3(location) {
+            let bucket = components(location).nth(1).unwrap_or_default();
+            let volumes = self.fs.client().volumes().await?;
+            let is_deleted = volumes.iter().any(|volume| volume.name == bucket && volume.is_retained());
+            return Ok(is_deleted.then(|| location.into()));
+        }
         Ok(None)
     }
 

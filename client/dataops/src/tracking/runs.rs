@@ -90,6 +90,10 @@ impl Tracking {
         }
 
         let of_models = take_model_points(id, &mut batch.metrics);
+        for model in of_models.keys() {
+            Box::pin(self.inherit_scored(&dir, id, model)).await?;
+        }
+
         let written = metrics::append(&dir, &batch.metrics).await?;
         if written.start / CHECKPOINT_BYTES != written.end / CHECKPOINT_BYTES
             && let Err(error) = Box::pin(checkpoint(&dir, id, written.end)).await

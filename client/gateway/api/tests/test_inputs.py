@@ -1,5 +1,6 @@
 """The ways in which MLflow's clients name governed data."""
 
+import contextlib
 import json
 
 import pytest
@@ -29,6 +30,8 @@ def loans(tmp_path_factory):
         weft(kind, "retire", f"/{kind}s/deleted@1")
         weft(kind, "delete", f"/{kind}s/deleted")
     weft("mkdir", "/datasets/crew")
+    weft("volume", "create", "former")
+    weft("volume", "delete", "former", "--yes")
 
 
 def log(client, run, source_type, source):
@@ -65,12 +68,26 @@ def log(client, run, source_type, source):
         ("local", {"uri": "/mnt/lake/risk/raw/moved.csv"}),
         ("s3", {"uri": "s3://lake/deleted/all.csv"}),
         ("s3", {"uri": "s3://risk/deleted/all.csv"}),
+        ("s3", {"uri": "s3://former/all.csv"}),
         ("local", {"uri": "weft:///deleted/all.csv"}),
     ],
 )
 def test_a_run_inherits_from(ada, client, run, source_type, source):
     log(client, run, source_type, source)
     with refused(DENIED):
+        ada.use().get_run(run)
+
+
+@pytest.mark.parametrize("is_governed", [False, True])
+def test_a_run_inherits_from_the_model_that_it_scores(ada, client, run, is_governed):
+    experiment = client.get_run(run).info.experiment_id
+    training = client.create_run(experiment).info.run_id
+    log(client, training, "local", {"uri": "/datasets/loans@1" if is_governed else "/datasets/open@1"})
+    model = client.create_logged_model(experiment, source_run_id=training).model_id
+
+    client.log_metric(run, "auc", 0.9, model_id=model)
+    assert [metric.value for metric in client.get_logged_model(model).metrics] == [0.9]
+    with refused(DENIED) if is_governed else contextlib.nullcontext():
         ada.use().get_run(run)
 
 
