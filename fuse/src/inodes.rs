@@ -78,7 +78,7 @@ struct Node<V> {
     size_sent: Option<Instant>,
     /// Requests in flight whose reply may change the size: the offset of a read, or `None` for a GETATTR.
     refreshes: Vec<Option<u64>>,
-    /// When its pages were last dropped during a GETATTR, whose size the kernel then discards.
+    /// When it was last invalidated during a GETATTR, whose size the kernel then discards.
     overtaken: Option<Instant>,
     /// The owner, group and mode last sent to the kernel.
     permissions: (u32, u32, u16),
@@ -308,8 +308,8 @@ impl<V: Clone> InodeTable<V> {
         });
     }
 
-    /// The pages are about to be dropped in the background.
-    pub(crate) fn dropping_pages(&self, node: NodeId) {
+    /// The kernel's cache of an inode is being invalidated in the background.
+    pub(crate) fn invalidating(&self, node: NodeId) {
         self.with(node, |found| {
             if found.refreshes.contains(&None) {
                 found.overtaken = Some(Instant::now());
@@ -317,9 +317,9 @@ impl<V: Clone> InodeTable<V> {
         });
     }
 
-    /// Whether the kernel would discard a new size in the reply to a GETATTR that has begun at this time.
-    pub(crate) fn discards_size(&self, node: NodeId, began: Instant, size: u64) -> bool {
-        self.with(node, |found| found.overtaken.is_some_and(|at| at >= began) && found.size != Some(size))
+    /// The size that the kernel keeps, if it will discard the reply to a GETATTR that has begun at this time.
+    pub(crate) fn kept_size(&self, node: NodeId, began: Instant) -> Option<u64> {
+        self.with(node, |found| found.overtaken.is_some_and(|at| at >= began).then(|| found.size.unwrap_or(0)))
     }
 
     /// Whether such a read is in flight below `offset`.

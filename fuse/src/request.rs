@@ -87,6 +87,13 @@ pub trait Invalidate: Send + Sync + 'static {
     /// # Errors
     /// `Unsupported` if the kernel could only drop the dentry together with its subtree and any mounts on it.
     fn name(&self, dir: NodeId, name: &[u8]) -> std::io::Result<()>;
+    /// Makes the size at least `offset + 1`, by storing the byte at `offset` in its page.
+    ///
+    /// # Errors
+    /// `Unsupported` by default.
+    fn extend(&self, _node: NodeId, _offset: u64, _byte: u8) -> std::io::Result<()> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
     /// Whether the kernel has queued requests that were not received yet.
     fn has_requests(&self) -> bool {
         false

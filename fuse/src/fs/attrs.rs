@@ -3,14 +3,19 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_client::{Attr, SetAttr};
+use weft_client::{Attr, Kind, SetAttr};
 
 use super::set_id::cleared_mode;
 use super::{FsResult, MAX_ATTEMPTS, State};
-use crate::request::{Attributes, Errno, HandleId, NodeId, Process, SetAttributes};
+use crate::request::{Attributes, HandleId, NodeId, Process, SetAttributes};
 
 impl State {
-    pub(super) async fn getattr(&self, process: Process, node: NodeId) -> FsResult<Attributes> {
+    pub(super) async fn getattr(
+        &self,
+        process: Process,
+        node: NodeId,
+        handle: Option<HandleId>,
+    ) -> FsResult<Attributes> {
         let place = self.inode_ref(node)?;
         let cred = self.cred(process);
         let began = Instant::now();
@@ -27,9 +32,12 @@ impl State {
 
             let unchanged = self.inodes.unchanged_since(node, asked);
             if unchanged || left == 0 {
-                // The kernel repeats a call by path after this error.
-                if self.inodes.discards_size(node, began, attr.size) {
-                    return Err(Errno(libc::ESTALE));
+                // `stat` takes the size from the reply. Calls that name a handle, such as `read`, take it from the kernel.
+                if let Some(kept) = self.inodes.kept_size(node, began)
+                    && attr.kind == Kind::File
+                    && handle.is_some()
+                {
+                    self.force_size(node, kept, &attr).await?;
                 }
                 self.reconcile(node, &attr).await;
                 let ttl = if unchanged { self.attr_ttl(node, &place.volume, &attr, at) } else { Duration::ZERO };

@@ -6,17 +6,18 @@
 //!   size.
 //! - Background invalidations wait, for a bounded time, until a refresh of the size has completed. A read counts as one
 //!   if it may come back short, because that is how the kernel learns that a file has shrunk.
-//! - A GETATTR that outlasts that time fails if it has a new size.
+//! - A GETATTR that outlasts that time gives the kernel a larger size by a notification. A smaller one cannot be given so.
 
-use std::sync::Arc;
+use std::io;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_client::{Attr, Kind};
+use weft_client::{Attr, Error, Kind};
 use weft_core::limits::LEASE_MS;
 
-use super::State;
-use crate::request::NodeId;
+use super::{FsResult, State};
+use crate::request::{Errno, Invalidate, NodeId};
 
 /// How long the kernel may take to apply a reply.
 const APPLY: Duration = Duration::from_millis(5);
@@ -33,6 +34,42 @@ pub(super) struct Refresh<'a>(&'a State, NodeId, Option<u64>);
 impl Drop for Refresh<'_> {
     fn drop(&mut self) {
         self.0.inodes.refreshing(self.1, self.2, false);
+    }
+}
+
+/// Sends background invalidations, and marks the GETATTRs that they overtake. One may block for long, so each is marked as
+/// it is sent.
+pub(super) struct Marking {
+    pub(super) fs: Arc<State>,
+    pub(super) kernel: Arc<dyn Invalidate>,
+}
+
+impl Marking {
+    fn marked(&self, node: NodeId) -> &dyn Invalidate {
+        self.fs.inodes.invalidating(node);
+        &*self.kernel
+    }
+}
+
+impl Invalidate for Marking {
+    fn inode(&self, node: NodeId) -> io::Result<()> {
+        self.marked(node).inode(node)
+    }
+
+    fn tail(&self, node: NodeId, from: u64) -> io::Result<()> {
+        self.marked(node).tail(node, from)
+    }
+
+    fn range(&self, node: NodeId, from: u64, to: u64) -> io::Result<()> {
+        self.marked(node).range(node, from, to)
+    }
+
+    fn attributes(&self, node: NodeId) -> io::Result<()> {
+        self.marked(node).attributes(node)
+    }
+
+    fn name(&self, dir: NodeId, name: &[u8]) -> io::Result<()> {
+        self.kernel.name(dir, name)
     }
 }
 
@@ -85,7 +122,7 @@ impl State {
                     waited < MAX_REVALIDATION && fs.inodes.is_revalidating(node, MAX_DEFERRAL)
                 };
                 if !must_wait {
-                    fs.inodes.dropping_pages(node);
+                    fs.inodes.invalidating(node);
                     before(&fs, node);
                 }
                 !must_wait
@@ -95,6 +132,36 @@ impl State {
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
+    }
+
+    /// Gives the kernel the size in `attr`, since it will discard the reply that has it, and keep the size `kept`.
+    ///
+    /// # Errors
+    /// ESTALE if the file has shrunk, or the kernel refuses.
+    pub(super) async fn force_size(&self, node: NodeId, kept: u64, attr: &Attr) -> FsResult<()> {
+        const STALE: Errno = Errno(libc::ESTALE);
+        if attr.size < kept {
+            return Err(STALE);
+        }
+        let Some(last) = attr.size.checked_sub(1) else { return Ok(()) };
+
+        // Another thread may read the byte before it is dropped again, unless no handle can read.
+        let mut byte = 0;
+        for open in self.handles.all_of_node(node) {
+            match open.file.read_metadata_at(last, 1).await {
+                Err(Error::BadHandle { .. }) => continue,
+                read => byte = *read?.first().ok_or(STALE)?,
+            }
+            break;
+        }
+
+        // The old last page has zeroes in the place of the new bytes.
+        self.invalidator.drop_pages(node).await;
+        let kernel = self.kernel.get().and_then(Weak::upgrade).ok_or(STALE)?;
+        let extended = tokio::task::spawn_blocking(move || kernel.extend(node, last, byte)).await;
+        self.invalidator.drop_tail(node, last).await;
+
+        if matches!(extended, Ok(Ok(()))) { Ok(()) } else { Err(STALE) }
     }
 
     /// Must be awaited before the kernel is given attributes, so that it never combines them with pages of another

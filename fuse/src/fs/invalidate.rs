@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use weft_client::{Attr, Ino, Invalidation, Kind, Volume, VolumeId};
 
 use super::State;
+use super::coherence::Marking;
 use super::pages::Pages;
 use crate::inodes::InodeRef;
 use crate::request::{Attributes, Created, Entry, Invalidate, NodeId, Opened, Ttl};
@@ -301,12 +302,13 @@ impl State {
         for node in &open {
             self.inodes.take_pages_after(*node, 0);
         }
+        let kernel = Marking { fs: self.clone(), kernel };
         let done = tokio::task::spawn_blocking(move || {
             for (node, page) in locked {
                 let drop_below = || if page == 0 { kernel.attributes(node) } else { kernel.range(node, 0, page) };
                 warn(self.kernel_cache.pages.drop_all(node, drop_below), &node);
             }
-            send_invalidations(&*kernel, &self.kernel_cache.pages, &items, &open);
+            send_invalidations(&kernel, &self.kernel_cache.pages, &items, &open);
             self.kernel_cache.finish_invalidation(invalidation.volume, &wanted, generation);
             drop(invalidation);
         });

@@ -279,9 +279,9 @@ impl FileSystem {
                 Some(entry) => reply.send(Ok(entry)),
                 None => self.run_cacheable(reply, async move { fs.handle_lookup(process, node, name).await }),
             },
-            Operation::Getattr { reply, .. } => match fs.revoking_attributes(node) {
+            Operation::Getattr { handle, reply } => match fs.revoking_attributes(node) {
                 Some(attributes) => reply.send(Ok(attributes)),
-                None => self.run_cacheable(reply, async move { fs.getattr(process, node).await }),
+                None => self.run_cacheable(reply, async move { fs.getattr(process, node, handle).await }),
             },
             Operation::Setattr { set, handle, reply } => {
                 self.run_cacheable(reply, async move { fs.setattr(process, node, set, handle, kill_suid).await });

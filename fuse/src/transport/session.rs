@@ -170,6 +170,10 @@ impl Invalidate for Notifier {
         }
     }
 
+    fn extend(&self, node: NodeId, offset: u64, byte: u8) -> io::Result<()> {
+        self.0.store(INodeNo(node.0), offset, &[byte])
+    }
+
     fn has_requests(&self) -> bool {
         self.1.has_requests()
     }

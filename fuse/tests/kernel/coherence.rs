@@ -377,7 +377,7 @@ async fn a_read_after_a_write_gets_the_new_size_from_a_slow_cluster() {
     }
     assert_eq!(sizes, [25_000, 20_000]);
 
-    // After five seconds the pages go anyway, and the kernel discards the size.
+    // After five seconds the pages go anyway, and the kernel discards the size in the reply.
     let here = File::create(rig.path(0).join("late")).unwrap();
     here.sync_all().unwrap();
     let mut there = OpenOptions::new().read(true).write(true).open(rig.path(1).join("late")).unwrap();
@@ -391,8 +391,8 @@ async fn a_read_after_a_write_gets_the_new_size_from_a_slow_cluster() {
         rig.site.delay_queries(0);
         reader.join().unwrap().map_err(|error| error.raw_os_error())
     });
-    assert!(matches!(late, Ok(20_000) | Err(Some(libc::ESTALE))), "{late:?}");
-    assert_eq!(there.read_at(&mut bytes, 0).unwrap(), 20_000);
+    assert_eq!(late, Ok(20_000));
+    assert_eq!(bytes[..20_000], [&[2; 5000][..], &[1; 15_000]].concat());
 
     drop((here, there));
     rig.stop().await;

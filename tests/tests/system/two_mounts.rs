@@ -532,3 +532,33 @@ fn a_stopped_reader_blocks_no_mount_and_serves_nothing_stale() {
     a.unmount();
     b.unmount();
 }
+
+#[test]
+#[ignore = "system tier: needs a mount"]
+fn a_read_that_outlasts_its_lease_gets_what_was_appended_before_it() {
+    let mut cluster = Cluster::start(1);
+    let reader = cluster.mount();
+    let writer = cluster.mount_with(None, &["--durability", "strict"]);
+    fs::create_dir(writer.path.join("logs")).unwrap();
+    let mut log = OpenOptions::new().create(true).append(true).open(writer.path.join("logs/log")).unwrap();
+    let mut append = || log.write_all(&[b'x'; 5000]).and_then(|()| log.sync_all()).unwrap();
+
+    let mut follower = File::open(reader.path.join("logs/log")).unwrap();
+    let mut drain = || io::copy(&mut follower, &mut io::sink()).unwrap();
+    for _ in 0..40 {
+        append();
+        assert_eq!(drain(), 5000);
+        assert_eq!(fs::read_dir(reader.path.join("logs")).unwrap().count(), 1);
+        std::thread::sleep(Duration::from_millis(50));
+    }
+
+    append();
+    cluster.nodes[0].signal(libc::SIGSTOP);
+    let read = std::thread::scope(|scope| {
+        let reading = scope.spawn(drain);
+        std::thread::sleep(Duration::from_secs(7));
+        cluster.nodes[0].signal(libc::SIGCONT);
+        reading.join().unwrap()
+    });
+    assert_eq!(read, 5000);
+}
