@@ -1,14 +1,14 @@
 //! Tells an input that is gone from one outside the cluster. The policies that it had inherited have gone with it.
 
-use weft_client::Flags;
+use weft_client::{Flags, Found};
 
 use super::locations::{Candidate, Reached, hub_uri, possible_paths};
 use super::suffixes::{Matching, is_url, local_path};
 use super::{Roots, Tracking};
-use crate::error::{Error, Result, visible};
+use crate::error::{At, Error, Result, visible};
 use crate::governance::inputs::Origins;
 use crate::governance::name_index::NameIndex;
-use crate::path::{components, join, split};
+use crate::path::{components, join, name, split};
 
 /// How far a suffix of an input leads.
 pub(super) struct Remains<'a> {
@@ -46,11 +46,24 @@ impl Tracking {
 
         if is_s3(location) {
             let bucket = components(location).nth(1).unwrap_or_default();
-            let volumes = self.fs.client().volumes().await?;
-            let is_deleted = volumes.iter().any(|volume| volume.name == bucket && volume.is_retained());
-            return Ok(is_deleted.then(|| location.into()));
+            return Ok(self.is_deleted_volume(bucket).await?.then(|| location.into()));
         }
         Ok(None)
+    }
+
+    /// For a bucket that leads nowhere. A deletion removes the junction that has the volume's name, and leaves any other.
+    async fn is_deleted_volume(&self, bucket: &str) -> Result<bool> {
+        let Ok(name) = name(bucket) else { return Ok(false) };
+        let entry = async {
+            let dir = self.fs.locate(&self.roots.buckets).await?;
+            dir.volume.lookup(self.fs.cred(), dir.found.ino, name).await.at(bucket)
+        };
+        if matches!(visible(entry.await)?, Some(Found::Junction(_))) {
+            return Ok(true);
+        }
+
+        let volumes = self.fs.client().volumes().await?;
+        Ok(volumes.iter().any(|volume| volume.name == bucket && volume.is_retained()))
     }
 
     /// Accounts for an input of which only the first names exist, in some directories.

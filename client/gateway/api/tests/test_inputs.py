@@ -30,8 +30,9 @@ def loans(tmp_path_factory):
         weft(kind, "retire", f"/{kind}s/deleted@1")
         weft(kind, "delete", f"/{kind}s/deleted")
     weft("mkdir", "/datasets/crew")
-    weft("volume", "create", "former")
-    weft("volume", "delete", "former", "--yes")
+    for volume, junction in ("former", "/former"), ("ledger-2026", "/named"):
+        weft("volume", "create", volume, "--at", junction)
+        weft("volume", "delete", volume, "--yes")
 
 
 def log(client, run, source_type, source):
@@ -69,6 +70,7 @@ def log(client, run, source_type, source):
         ("s3", {"uri": "s3://lake/deleted/all.csv"}),
         ("s3", {"uri": "s3://risk/deleted/all.csv"}),
         ("s3", {"uri": "s3://former/all.csv"}),
+        ("s3", {"uri": "s3://named/all.csv"}),
         ("local", {"uri": "weft:///deleted/all.csv"}),
     ],
 )
