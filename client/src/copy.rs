@@ -82,9 +82,9 @@ impl Client {
         }
 
         let file = from.volume.open(cred, from.found.ino, true, false).await?;
-        let baseline = crate::Baseline::of(&file)?;
+        let baseline = crate::Baseline::of(&file).await?;
         let size = baseline.attr().size;
-        let mut download = crate::Download::begin(baseline, 0..size).await?;
+        let mut download = crate::Download::new(baseline, 0..size);
 
         let mut at = 0u64;
         while at < size {

@@ -21,13 +21,9 @@ pub struct Download {
 }
 
 impl Download {
-    /// Call it before the first piece is read.
-    ///
-    /// # Errors
-    /// The extent map could not be fetched.
-    pub async fn begin(baseline: Baseline, range: Range<u64>) -> Result<Download> {
-        let left = Span { start: range.start, end: range.end };
-        Ok(Download { baseline: baseline.select(left).await?, left })
+    /// `range` lies within the one that the baseline was taken for, and none of it has been read yet.
+    pub fn new(baseline: Baseline, range: Range<u64>) -> Download {
+        Download { baseline, left: Span { start: range.start, end: range.end } }
     }
 
     /// Checks that the next piece, which was read from the file, may be sent. An empty one marks the end of the file.
@@ -54,7 +50,7 @@ impl Download {
         let hole = Span { start: self.left.start, end: self.left.start + len };
         self.left.start = hole.end;
 
-        if self.has_changed().await? && !self.baseline.has_hole(hole)? {
+        if self.has_changed().await? && !self.baseline.has_zeroes(hole).await? {
             return Err(overwritten());
         }
         Ok(())
@@ -93,5 +89,8 @@ impl Download {
 }
 
 fn overwritten() -> Error {
-    Error::Local { what: "cannot read", why: "it was truncated or overwritten meanwhile".into() }
+    Error::Local {
+        what: "cannot read",
+        why: "it was truncated or overwritten meanwhile, or written to while its replication changed".into(),
+    }
 }

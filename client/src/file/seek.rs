@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use weft_core::entry::Cred;
+use weft_core::namespace::inode::Attr;
 use weft_core::refusal::Refusal;
 use weft_core::span::Span;
 
@@ -10,6 +11,12 @@ use super::dirty::Source;
 use super::read::MAX_MAP_FETCHES;
 use super::state::{FileState, Inner};
 use crate::error::{Error, Result};
+
+/// A part of the extent map, with the attributes of its version.
+pub(super) struct MapPage {
+    pub(super) attr: Attr,
+    pub(super) sources: Vec<(Span, Source)>,
+}
 
 impl FileState {
     /// The first offset at or after `offset` that is in a hole (with `hole`) or holds data. Preallocated ranges and the
@@ -21,7 +28,7 @@ impl FileState {
         let size = self.lock().size();
         let mut at = offset;
         while at < size {
-            for (part, source) in self.first_sources(cred, Span { start: at, end: size }).await? {
+            for (part, source) in self.map_page(cred, at, &|_| size).await?.sources {
                 if matches!(source, Source::Zero) == hole {
                     return Ok(Some(part.start));
                 }
@@ -31,14 +38,19 @@ impl FileState {
         Ok((hole && offset < size).then_some(size))
     }
 
-    /// The sources of a span from its start, as far as one page of the extent map reaches.
-    pub(super) async fn first_sources(self: &Arc<Self>, cred: &Cred, span: Span) -> Result<Vec<(Span, Source)>> {
+    /// The sources from `start` to the end that the attributes give, as far as one page of the extent map reaches.
+    pub(super) async fn map_page(
+        self: &Arc<Self>,
+        cred: &Cred,
+        start: u64,
+        end: &(dyn Fn(&Attr) -> u64 + Sync),
+    ) -> Result<MapPage> {
         for _ in 0..MAX_MAP_FETCHES {
-            let cached = self.lock().cached_sources(span);
-            if let Some(sources) = cached {
-                return Ok(sources);
+            let cached = self.lock().cached_page(start, end);
+            if let Some(page) = cached {
+                return Ok(page);
             }
-            self.load_map(cred, span.start).await?;
+            self.load_map(cred, start).await?;
         }
         let why = "cannot read the file: its extent map changes too fast".into();
         Err(Error::Refused(Refusal::Unknown { why }))
@@ -46,10 +58,17 @@ impl FileState {
 }
 
 impl Inner {
-    pub(super) fn cached_sources(&self, span: Span) -> Option<Vec<(Span, Source)>> {
-        match self.sources(span) {
-            Err(end) if end > span.start => self.sources(Span { end, ..span }).ok(),
-            all => all.ok(),
+    fn cached_page(&self, start: u64, end: &dyn Fn(&Attr) -> u64) -> Option<MapPage> {
+        let attr = self.with_uncommitted(self.attr.clone()?);
+        let end = end(&attr);
+        if end <= start {
+            return Some(MapPage { attr, sources: Vec::new() });
         }
+
+        let sources = match self.sources(Span { start, end }) {
+            Err(end) if end > start => self.sources(Span { start, end }),
+            all => all,
+        };
+        Some(MapPage { attr, sources: sources.ok()? })
     }
 }

@@ -45,9 +45,9 @@ impl Fs {
         let from = from.as_ref();
         let to = to.as_ref();
         let mut source = self.open(from).await?;
-        let baseline = Baseline::of(source.handle()).map_err(at(from))?;
+        let baseline = Baseline::of(source.handle()).await.map_err(at(from))?;
         let attr = baseline.attr().clone();
-        let download = Download::begin(baseline, 0..attr.size).await.map_err(at(from))?;
+        let download = Download::new(baseline, 0..attr.size);
 
         let mut target = self.create_atomic(to).await?;
         let final_mode = match mode {

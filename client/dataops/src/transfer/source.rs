@@ -129,9 +129,9 @@ impl Source {
         match &self.location {
             Location::Cluster { volume, ino } => {
                 let file = volume.open(fs.cred(), *ino, true, false).await.at(&self.path)?;
-                let baseline = Baseline::of(&file).at(&self.path)?;
+                let baseline = Baseline::of(&file).await.at(&self.path)?;
                 let size = baseline.attr().size;
-                let download = Box::new(Download::begin(baseline, 0..size).await.at(&self.path)?);
+                let download = Box::new(Download::new(baseline, 0..size));
                 Ok(Reader::Cluster { file, size, download })
             }
             Location::Local => Ok(Reader::Local(Box::new(LocalFile::open(&self.path).await?))),

@@ -8,7 +8,7 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use http::{HeaderValue, Method, Response, StatusCode, header};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::{JoinError, JoinHandle};
-use weft_client::{Baseline, Caller, Download, Kind, Refusal, Resources, fs};
+use weft_client::{Attr, Baseline, Caller, Download, Kind, Refusal, Resources, fs};
 use weft_listener::{for_caller, start_download};
 
 use crate::call::Call;
@@ -68,19 +68,29 @@ pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str, hash: Opt
     if attr.kind == Kind::Directory {
         return Err(fs::Error::new(path, Refusal::IsDirectory { ino: attr.ino }).into());
     }
-    let baseline = Baseline::of(file.handle()).map_err(|cause| fs::Error::new(path, cause))?;
-    let attr = baseline.attr();
-    let size = attr.size;
 
-    let etag = match hash {
+    let etag_of = |attr: &Attr| match hash {
         Some(hash) => format!("\"{hash}\""),
         None => format!("\"{}-{}-{}-{}\"", attr.volume, attr.ino, attr.generation, attr.version),
     };
+    let if_range = call.header("if-range");
+    let asked = call.header("range");
+    let range_of = |attr: &Attr| {
+        let is_unchanged = if_range.is_none_or(|tag| tag == etag_of(attr));
+        if is_unchanged { parse_range(asked?, attr.size) } else { None }
+    };
+    let is_head = call.head.method == Method::HEAD;
+    let sent_of = |attr: &Attr| if is_head { 0..0 } else { range_of(attr).unwrap_or(0..attr.size) };
+
+    let baseline = Baseline::take(file.handle(), sent_of).await.map_err(|cause| fs::Error::new(path, cause))?;
+    let attr = baseline.attr().clone();
+    let size = attr.size;
+
+    let etag = etag_of(&attr);
     let is_listed = |tags: &str| tags == "*" || tags.split(',').any(|tag| tag.trim() == etag);
     if !call.header("if-match").is_none_or(is_listed) {
         return Err(Cause::Stale.with(format!("{path} does not have the ETag of If-Match: download it again")));
     }
-    let is_unchanged = call.header("if-range").is_none_or(|tag| tag == etag);
     let etag = HeaderValue::try_from(etag).map_err(|_| Cause::Conflict.with("the manifest is damaged"))?;
 
     // These are users' bytes, which a browser must never run.
@@ -90,7 +100,7 @@ pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str, hash: Opt
         .header(header::ETAG, etag)
         .header(header::ACCEPT_RANGES, "bytes");
 
-    let range = if is_unchanged { call.header("range").and_then(|text| parse_range(text, size)) } else { None };
+    let range = range_of(&attr);
     if let Some(Range { start, end }) = range {
         let status = if start < end { StatusCode::PARTIAL_CONTENT } else { StatusCode::RANGE_NOT_SATISFIABLE };
         let part = if start < end { format!("{start}-{}", end - 1) } else { "*".into() };
@@ -112,8 +122,8 @@ pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str, hash: Opt
         }
     };
 
-    let sent = if call.head.method == Method::HEAD { 0..0 } else { start..end };
-    let download = Download::begin(baseline, sent.clone()).await.map_err(|cause| fs::Error::new(path, cause))?;
+    let sent = sent_of(&attr);
+    let download = Download::new(baseline, sent.clone());
     let pieces = read_ahead(sent.step_by(DOWNLOAD_PIECE_BYTES as usize).map(read), &SPARE_PIECES);
     // A slow client takes a piece long after it was read.
     let state = (pieces.boxed(), download, path.to_string());

@@ -268,7 +268,7 @@ impl Upload<'_> {
 
     /// The chunks of a snapshot cannot be shared at another offset.
     async fn contents(&self, part: &Stored) -> S3Result<Baseline> {
-        Baseline::of(&self.open(part).await?).s3()
+        Baseline::of(&self.open(part).await?).await.s3()
     }
 
     async fn copy_bytes(&self, part: &Stored, target: &File, offset: u64) -> S3Result<()> {

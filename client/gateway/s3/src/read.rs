@@ -64,13 +64,25 @@ impl Bucket {
 
             // The file may have been replaced and reclaimed since the lookup.
             if let Some(file) = volume.open(cred, attr.ino, true, false).await.found()? {
-                let contents = Baseline::of(&file).s3()?;
+                let contents = Baseline::take(&file, |_| 0..0).await.s3()?;
                 let attr = contents.attr().clone();
                 let metadata = Metadata::read(&volume, cred, &attr).await?;
                 return Ok(Object { contents: Some(contents), computed: Bytes::new(), attr, metadata });
             }
         }
         Err(s3_error!(NoSuchKey))
+    }
+
+    /// Fixes the state of the bytes that `range` selects for a size. It must precede their reading, and any use of the ETag.
+    pub(crate) async fn pin(&self, object: &mut Object, range: impl Fn(u64) -> Range<u64> + Sync) -> S3Result<()> {
+        let Some(contents) = &mut object.contents else { return Ok(()) };
+        *contents = Baseline::take(contents.file(), |attr| range(attr.size)).await.s3()?;
+
+        if contents.attr().version != object.attr.version {
+            object.metadata = Metadata::read(contents.file().volume(), self.fs.cred(), contents.attr()).await?;
+        }
+        object.attr = contents.attr().clone();
+        Ok(())
     }
 }
 
@@ -187,21 +199,8 @@ pub(crate) fn pieces(
     range: Range<u64>,
     audit: Audit,
 ) -> impl Stream<Item = Result<Bytes, Error>> + Send {
-    let begin = async move {
-        let file = contents.file().clone();
-        let download = Download::begin(contents, range.clone()).await?;
-        Ok::<_, Error>(read_pieces(download, file, range, audit))
-    };
-    stream::once(begin).try_flatten()
-}
-
-fn read_pieces(
-    download: Download,
-    file: File,
-    range: Range<u64>,
-    audit: Audit,
-) -> impl Stream<Item = Result<Bytes, Error>> + Send {
-    let state = (download, file, range, audit);
+    let file = contents.file().clone();
+    let state = (Download::new(contents, range.clone()), file, range, audit);
     let reads =
         stream::try_unfold(state, async |(mut download, file, left, audit): (Download, File, Range<u64>, Audit)| {
             let len = (left.end - left.start).min(PIECE_BYTES);

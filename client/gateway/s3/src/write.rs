@@ -259,7 +259,7 @@ impl Bucket {
             return Ok(Unnamed::Inline(Bytes::new()));
         };
         let from = contents.file();
-        let download = Download::begin(contents.clone(), range.clone()).await.s3()?;
+        let download = Download::new(contents.clone(), range.clone());
 
         let target = self.new_file(key).await?;
         let is_near = from.volume().is_live() && from.volume().info().space == target.volume().info().space;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use weft_core::limits::MAX_MAP;
+use weft_core::limits::OPEN_MAP;
 use weft_core::namespace::op::AllocateMode;
 
 use super::files::new_file;
@@ -89,7 +89,7 @@ proptest! {
             let old = read_later(&written, 0, SIZE).await;
 
             let file = opened_elsewhere(&fake, &written).await;
-            let mut download = Download::begin(Baseline::of(&file).unwrap(), PIECE..SIZE).await.unwrap();
+            let mut download = Download::new(Baseline::take(&file, |_| PIECE..SIZE).await.unwrap(), PIECE..SIZE);
             for (changes, offset) in between.iter().zip((PIECE..SIZE).step_by(PIECE as usize)) {
                 for change in changes {
                     change.apply(&written).await;
@@ -104,22 +104,51 @@ proptest! {
 }
 
 #[test]
-fn a_log_with_several_pages_of_extents_may_grow_from_the_open_on() {
+fn a_change_between_two_pages_of_the_map_is_wholly_in_the_baseline() {
+    let size = 2 * (u64::from(OPEN_MAP) + 100);
+    let write = |offset| Change::Write { offset, len: 4, fill: 1 };
+    for changes in [
+        vec![write(size)],
+        vec![write(0), write(size - 4)],
+        vec![Change::Truncate(size - 9)],
+        vec![Change::Truncate(9)],
+    ] {
+        run(async {
+            let fake = Fake::new(1);
+            let written = created(&fake).await;
+            for offset in (1..size).step_by(2) {
+                written.write_at(offset, Bytes::from_static(b"x")).await.unwrap();
+            }
+            written.sync().await.unwrap();
+
+            let file = opened_elsewhere(&fake, &written).await;
+            for change in &changes {
+                change.apply(&written).await;
+            }
+            let baseline = Baseline::of(&file).await.unwrap();
+            let now = written.attr().await.unwrap();
+            assert_eq!((baseline.attr().version, baseline.attr().size), (now.version, now.size), "{changes:?}");
+
+            write(2 * size).apply(&written).await;
+            let piece = read_later(&file, 0, now.size).await;
+            Download::new(baseline, 0..now.size).confirm(&[piece]).await.unwrap();
+        });
+    }
+}
+
+#[test]
+fn stored_zeroes_may_become_a_hole() {
     run(async {
         let fake = Fake::new(1);
         let written = created(&fake).await;
-        let size = 2 * (u64::from(MAX_MAP) + 100);
-        for offset in (1..size).step_by(2) {
-            written.write_at(offset, Bytes::from_static(b"x")).await.unwrap();
-        }
-        written.sync().await.unwrap();
+        Change::Write { offset: 0, len: 100, fill: 0 }.apply(&written).await;
 
         let file = opened_elsewhere(&fake, &written).await;
-        let baseline = Baseline::of(&file).unwrap();
-        Change::Write { offset: size, len: 100, fill: 1 }.apply(&written).await;
+        let mut download = Download::new(Baseline::of(&file).await.unwrap(), 0..100);
+        Change::Allocate { offset: 0, mode: AllocateMode::PunchHole }.apply(&written).await;
 
-        let mut download = Download::begin(baseline, 0..size).await.unwrap();
-        download.confirm(&[read_later(&file, 0, size).await]).await.unwrap();
+        read_later(&file, 0, 1).await;
+        download.confirm_hole(100).await.unwrap();
     });
 }
 
@@ -131,17 +160,17 @@ fn a_hole_and_a_copy_are_compared_once_the_file_has_changed() {
         Change::Write { offset: PIECE, len: PIECE, fill: 1 }.apply(&written).await;
 
         let file = opened_elsewhere(&fake, &written).await;
-        let baseline = Baseline::of(&file).unwrap();
-        let begin = async || Download::begin(baseline.clone(), 0..2 * PIECE).await.unwrap();
+        let baseline = Baseline::of(&file).await.unwrap();
+        let begin = || Download::new(baseline.clone(), 0..2 * PIECE);
 
         Change::Write { offset: 2 * PIECE, len: 100, fill: 2 }.apply(&written).await;
-        assert!(begin().await.matches(&written).await.unwrap());
+        assert!(begin().matches(&written).await.unwrap());
 
         Change::Allocate { offset: PIECE, mode: AllocateMode::PunchHole }.apply(&written).await;
         read_later(&written, 0, 1).await;
-        assert!(!begin().await.matches(&written).await.unwrap());
+        assert!(!begin().matches(&written).await.unwrap());
 
-        let mut download = begin().await;
+        let mut download = begin();
         download.confirm_hole(PIECE).await.unwrap();
         download.confirm_hole(PIECE).await.unwrap_err();
     });

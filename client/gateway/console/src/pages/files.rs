@@ -175,7 +175,7 @@ pub(crate) async fn raw(Extension(user): Extension<User>, Extension(fs): Extensi
     if attr.kind == Kind::Directory {
         return Err(fs::Error::new(&path, Refusal::IsDirectory { ino: attr.ino }).into());
     }
-    let baseline = Baseline::of(file.handle()).map_err(|cause| fs::Error::new(&path, cause))?;
+    let baseline = Baseline::of(file.handle()).await.map_err(|cause| fs::Error::new(&path, cause))?;
     let size = baseline.attr().size;
 
     let kind = preview::media_type(&path).filter(|_| uri.query() != Some("download"));
@@ -190,7 +190,7 @@ pub(crate) async fn raw(Extension(user): Extension<User>, Extension(fs): Extensi
         (CONTENT_LENGTH, size.to_string()),
     ];
 
-    let download = Download::begin(baseline, 0..size).await.map_err(|cause| fs::Error::new(&path, cause))?;
+    let download = Download::new(baseline, 0..size);
     let state = (download, file, path.clone(), 0);
     let pieces = futures::stream::try_unfold(state, move |(mut download, mut file, path, offset)| async move {
         if offset == size {

@@ -106,10 +106,19 @@ impl Api {
         bucket.store(&bucket.root().await?, name, value).await
     }
 
-    async fn copy_source(&self, target: &Bucket, source: &CopySource, conditions: Conditions) -> S3Result<Object> {
+    async fn copy_source(
+        &self,
+        target: &Bucket,
+        source: &CopySource,
+        range: Option<&str>,
+        conditions: Conditions,
+    ) -> S3Result<Object> {
         let CopySource::Bucket { bucket, key, version_id } = source else { return Err(s3_error!(NotImplemented)) };
         check_version(version_id.as_deref())?;
-        let object = self.bucket(Ok(target.caller.clone()), bucket).await?.open_object(&Key::parse(key)?).await?;
+
+        let bucket = self.bucket(Ok(target.caller.clone()), bucket).await?;
+        let mut object = bucket.open_object(&Key::parse(key)?).await?;
+        bucket.pin(&mut object, |size| copy_range(range, size).unwrap_or(0..0)).await?;
         object.check(conditions, true).map(|()| object)
     }
 }
@@ -274,7 +283,8 @@ impl S3 for Api {
         let input = request.input;
         check_version(input.version_id.as_deref())?;
 
-        let object = bucket.open_for_reading(&input.key, &self.views).await?;
+        let mut object = bucket.open_for_reading(&input.key, &self.views).await?;
+        bucket.pin(&mut object, |size| input.range.map_or(0..size, |range| range.check(size).unwrap_or(0..0))).await?;
         object.check(conditions!(input), false)?;
         let Selection { bytes, content_range, parts_count, mut headers } =
             select(&object, input.range, input.part_number, input.checksum_mode.is_some())?;
@@ -370,7 +380,7 @@ impl S3 for Api {
         let bucket = self.bucket(caller(&request), &input.bucket).await?;
         let key = Key::parse(&input.key)?;
         let named = named_source(&input.copy_source, &request.extensions);
-        let source = self.copy_source(&bucket, &named, conditions!(source input)).await?;
+        let source = self.copy_source(&bucket, &named, None, conditions!(source input)).await?;
 
         let mut metadata = source.metadata.clone();
         metadata.upload.clear();
@@ -601,9 +611,10 @@ impl S3 for Api {
         let upload = bucket.upload(&input.key, &input.upload_id).await?;
 
         let named = named_source(&input.copy_source, &request.extensions);
-        let source = self.copy_source(&bucket, &named, conditions!(source input)).await?;
+        let asked = input.copy_source_range.as_deref();
+        let source = self.copy_source(&bucket, &named, asked, conditions!(source input)).await?;
 
-        let range = copy_range(input.copy_source_range.as_deref(), source.attr.size)?;
+        let range = copy_range(asked, source.attr.size)?;
         let whole = digest(&source.attr).filter(|_| range == (0..source.attr.size));
         let checksums = match upload.declared {
             Some(declared) => source.checksum(range.clone(), declared.algorithm).await?,
