@@ -21,6 +21,8 @@ use crate::error::{Error, Result};
 const MAX_CONCURRENT_READS: usize = 8;
 /// Maximum number of extent map fetches in one read. The read fails if the map changes faster than it can be fetched.
 pub(super) const MAX_MAP_FETCHES: u32 = 64;
+/// After so many, a read no longer needs the whole map of its span in one version.
+const MAX_WHOLE_ATTEMPTS: u32 = 8;
 /// A read within this distance of the previous one's end counts as sequential, because requests can arrive out of
 /// order.
 const SEQUENTIAL_SLACK: u64 = 256 << 10;
@@ -102,7 +104,7 @@ impl FileState {
             let mut must_exist = false;
             let mut ticketed_to = offset;
             let mut noted = None;
-            for _ in 0..MAX_MAP_FETCHES {
+            for attempt in 0..MAX_MAP_FETCHES {
                 let (span, size, planned) = {
                     let inner = self.lock();
                     let size = inner.size();
@@ -116,6 +118,10 @@ impl FileState {
 
                 let sources = match planned {
                     Ok(sources) => sources,
+                    // A busy writer outdates the first page of the map before the last has arrived.
+                    Err(from) if from > span.start && attempt >= MAX_WHOLE_ATTEMPTS => {
+                        return self.read_in_two(cred, reader, span, from).await;
+                    }
                     // A change of the replication factor moves chunks under leases and snapshots too.
                     Err(from) if must_exist => {
                         self.fetch_map(cred, from).await?;
@@ -153,6 +159,21 @@ impl FileState {
                 why: "cannot read the file: its extent map changes too fast".into(),
             }))
         })
+    }
+
+    /// The two parts may be of different versions.
+    async fn read_in_two(
+        self: &Arc<Self>,
+        cred: &Cred,
+        reader: &Mutex<Reader>,
+        span: Span,
+        at: u64,
+    ) -> Result<Vec<Bytes>> {
+        let mut parts = self.read(cred, reader, span.start, at - span.start).await?;
+        if parts.iter().map(|part| part.len() as u64).sum::<u64>() == at - span.start {
+            parts.extend(self.read(cred, reader, at, span.end - at).await?);
+        }
+        Ok(buffers::bounded(parts))
     }
 
     /// Reads from an earlier extent map, whose chunks may be gone.

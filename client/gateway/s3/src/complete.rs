@@ -266,11 +266,11 @@ impl Upload<'_> {
         Ok(())
     }
 
-    /// The chunks of a snapshot cannot be shared at another offset.
     async fn contents(&self, part: &Stored) -> S3Result<Baseline> {
         Baseline::of(&self.open(part).await?).await.s3()
     }
 
+    /// The chunks of a snapshot cannot be shared at another offset.
     async fn copy_bytes(&self, part: &Stored, target: &File, offset: u64) -> S3Result<()> {
         copy_bytes(self.contents(part).await?, 0..part.attr.size, target, offset, audit_of(part.attr.nlink > 1))
             .await?;

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use weft_core::limits::OPEN_MAP;
+use weft_core::limits::{MAX_MAP, OPEN_MAP};
 use weft_core::namespace::op::AllocateMode;
 
 use super::files::new_file;
 use super::model::run;
-use crate::fake::Fake;
+use crate::fake::{Fake, Faults};
 use crate::{Baseline, Cred, Download, File};
 
 const PIECE: u64 = 32 << 10;
@@ -173,5 +173,32 @@ fn a_hole_and_a_copy_are_compared_once_the_file_has_changed() {
         let mut download = begin();
         download.confirm_hole(PIECE).await.unwrap();
         download.confirm_hole(PIECE).await.unwrap_err();
+    });
+}
+
+#[test]
+fn a_read_of_several_pages_of_the_map_ends_beside_a_busy_appender() {
+    run(async {
+        let fake = Fake::new(1);
+        let written = created(&fake).await;
+        let size = 5 * u64::from(MAX_MAP);
+        for offset in (1..size).step_by(2) {
+            written.write_at(offset, Bytes::from_static(b"x")).await.unwrap();
+        }
+        written.sync().await.unwrap();
+        let file = opened_elsewhere(&fake, &written).await;
+
+        let append = async {
+            loop {
+                written.append(Bytes::from_static(b"line")).await.unwrap();
+                written.sync().await.unwrap();
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        fake.faults(Faults { busy: 300, ..Faults::default() });
+        tokio::select! {
+            read = file.read_at(0, size as usize) => assert_eq!(read.unwrap(), b"\0x".repeat(size as usize / 2)),
+            _ = append => {}
+        }
     });
 }
