@@ -144,6 +144,12 @@ class Release:
     def members(self):
         return sorted((node["addr"], node["host"]) for node in json.loads(self.admin("weft node list --json")))
 
+    def check_members(self, count):
+        expected = [(f"{NODES.format(number)}:7400", f"host-of-weft-{number}") for number in range(count)]
+        assert [addr for addr, _ in self.members()] == [addr for addr, _ in expected]
+        # The first heartbeat makes a node ready, and the leader stores its labels in its next round.
+        wait_for("the labels", lambda: self.members() == expected)
+
 
 @pytest.fixture(scope="module")
 def names(tmp_path_factory):
@@ -171,10 +177,6 @@ def release(names):
     shutil.rmtree(directory)
 
 
-def expected_members(count):
-    return [(f"{NODES.format(number)}:7400", f"host-of-weft-{number}") for number in range(count)]
-
-
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
 def test_nodes_form_one_cluster_in_any_order_and_after_kills(release, order):
     for number in order:
@@ -186,7 +188,7 @@ def test_nodes_form_one_cluster_in_any_order_and_after_kills(release, order):
     release.nodes[order[2]].start()
 
     release.wait_until_ready()
-    assert release.members() == expected_members(3)
+    release.check_members(3)
 
 
 def test_a_first_node_without_its_disk_waits_for_the_cluster(release):
@@ -216,7 +218,7 @@ def test_a_first_node_without_its_disk_waits_for_the_cluster(release):
     # Ready means that another node may go.
     others[1].kill()
     assert release.admin("weft cat /data/file | sha256sum").split()[0] == digest
-    assert release.members() == expected_members(3)
+    release.check_members(3)
 
     # A disk that was replaced comes back. Its node is rejected, and is the first that clients ask.
     others[1].start()
@@ -279,7 +281,7 @@ def test_the_gateway_the_backup_and_a_fourth_node_need_no_operator(release):
     release.objects["ConfigMap", "weft-peers"] = larger["ConfigMap", "weft-peers"]
     fourth = release.nodes[3].start()
     release.wait_until_ready(4)
-    assert release.members() == expected_members(4)
+    release.check_members(4)
 
     # A revoked secret admits no node, although the others start with it again.
     join = next(
