@@ -78,6 +78,8 @@ pub mod jobs;
 mod keep_alive;
 mod lease;
 pub mod leavers;
+#[doc(hidden)]
+pub mod local_tree;
 pub mod locate;
 mod locks;
 mod meta;

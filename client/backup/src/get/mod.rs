@@ -6,16 +6,16 @@ pub(crate) mod image;
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use weft_client::{SetAttr, SetTime, local_tree};
 use weft_core::ids::{ChunkId, Ino, SpaceId};
 use weft_core::image::browse::Tree;
 use weft_core::namespace::inode::{Extent, ExtentBody, Inode, Kind};
@@ -126,8 +126,8 @@ impl Job {
                 continue;
             }
 
-            if make_directory(&to).map_err(Error::at(&to))? {
-                made.push((to.clone(), node.inode.clone()));
+            if local_tree::create_directory(&to).map_err(Error::at(&to))? {
+                made.push((to.clone(), mode_and_time(&node.inode)));
             }
             if node.ino == Ino::ROOT && !roots.insert((node.space, node.tree)) {
                 continue;
@@ -137,8 +137,8 @@ impl Job {
             self.unless_damaged(written, &to)?;
         }
 
-        for (to, inode) in made.iter().rev() {
-            File::open(to).and_then(|dir| set_attributes(&dir, inode)).map_err(Error::at(to))?;
+        for (to, attributes) in made.iter().rev() {
+            local_tree::set_attributes(to, attributes).map_err(Error::at(to))?;
         }
         Ok(Extracted { amended: self.amender.amended, ..self.extracted })
     }
@@ -190,7 +190,9 @@ impl Job {
         match inode.kind {
             Kind::File => {
                 let is_there = |found: std::fs::Metadata| {
-                    found.is_file() && found.len() == inode.size && found.modified().ok() == Some(mtime(inode))
+                    let has_time =
+                        found.mtime() == inode.mtime.secs && found.mtime_nsec() == i64::from(inode.mtime.nanos);
+                    found.is_file() && found.len() == inode.size && has_time
                 };
                 match std::fs::symlink_metadata(to) {
                     Ok(found) if is_there(found.clone()) && self.has_content(node, to)? => {}
@@ -232,7 +234,8 @@ impl Job {
             offset = last.span().end;
         }
 
-        file.set_len(node.inode.size).and_then(|()| set_attributes(file, &node.inode)).map_err(Error::at(to))?;
+        file.set_len(node.inode.size).map_err(Error::at(to))?;
+        local_tree::set_attributes(temporary.path(), &mode_and_time(&node.inode)).map_err(Error::at(to))?;
         temporary.persist_noclobber(to).map(drop).map_err(|failed| Error::at(to)(failed.error))
     }
 
@@ -297,27 +300,6 @@ fn in_the_way(path: &Path) -> Error {
     Error::Invalid(format!("{} exists and differs: nothing is replaced, so choose another directory", path.display()))
 }
 
-/// Returns whether it is new. A symbolic link does not count as a directory, so nothing is written through one.
-fn make_directory(path: &Path) -> io::Result<bool> {
-    match std::fs::create_dir(path) {
-        Err(_) if std::fs::symlink_metadata(path).is_ok_and(|found| found.is_dir()) => Ok(false),
-        made => made.map(|()| true),
-    }
-}
-
-fn mtime(inode: &Inode) -> SystemTime {
-    let seconds = Duration::from_secs(inode.mtime.secs.unsigned_abs());
-    let whole = match inode.mtime.secs {
-        0.. => SystemTime::UNIX_EPOCH.checked_add(seconds),
-        _ => SystemTime::UNIX_EPOCH.checked_sub(seconds),
-    };
-    whole
-        .and_then(|whole| whole.checked_add(Duration::from_nanos(inode.mtime.nanos.into())))
-        .unwrap_or(SystemTime::UNIX_EPOCH)
-}
-
-/// The copy belongs to the caller, so it gets no set-id bit.
-fn set_attributes(file: &File, inode: &Inode) -> io::Result<()> {
-    file.set_modified(mtime(inode))?;
-    file.set_permissions(Permissions::from_mode(u32::from(inode.mode) & 0o1777))
+fn mode_and_time(inode: &Inode) -> SetAttr {
+    SetAttr { mode: Some(inode.mode), mtime: Some(SetTime::To(inode.mtime)), ..SetAttr::default() }
 }

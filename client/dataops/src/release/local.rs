@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use tokio::io::AsyncWriteExt;
-use weft_client::Timestamp;
+use weft_client::{SetAttr, SetTime, local_tree};
 
 use super::content::{Reader, sha256};
 use super::listing::{Listing, Scope};
@@ -204,7 +203,7 @@ impl Releases {
             for Entry { path, content } in &manifest.files {
                 let local = dir.join(path);
                 match content {
-                    Content::Directory => std::fs::create_dir(&local).at(&local)?,
+                    Content::Directory => local_tree::create_directory(&local).map(drop).at(&local)?,
                     Content::Symlink { target } => std::os::unix::fs::symlink(target, &local).at(&local)?,
                     Content::File { .. } => {}
                 }
@@ -221,8 +220,7 @@ impl Releases {
 
         let mut reader = Reader::cluster(&self.fs, &remote, *size).await?;
         let mode = if *executable { 0o777 } else { 0o666 };
-        let mut file =
-            tokio::fs::File::options().write(true).create_new(true).mode(mode).open(&local).await.at(&local)?;
+        let mut file = tokio::fs::File::from_std(local_tree::create_file(&local, mode).at(&local)?);
 
         while let Some((_, piece)) = reader.next().await? {
             file.write_all(&piece).await.at(&local)?;
@@ -230,9 +228,8 @@ impl Releases {
         }
         file.flush().await.at(&local)?;
         if tables::keeps_time(&entry.path) {
-            let Timestamp { secs, nanos } = self.fs.metadata(&remote).await?.mtime;
-            let modified = UNIX_EPOCH + Duration::new(secs.max(0).unsigned_abs(), nanos);
-            file.into_std().await.set_modified(modified).at(&local)?;
+            let mtime = Some(SetTime::To(self.fs.metadata(&remote).await?.mtime));
+            local_tree::set_attributes(&local, &SetAttr { mtime, ..SetAttr::default() }).at(&local)?;
         }
 
         if reader.finish().await?.as_ref() != Some(sha256) {

@@ -7,11 +7,10 @@ use std::path::{Path, PathBuf};
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use weft_client::fs::Fs;
-use weft_client::{Download, SetAttr};
+use weft_client::{Download, SetAttr, local_tree};
 
 use super::Observer;
 use super::local::LocalFile;
-use super::target::set_local_attributes;
 use crate::error::{At, Result};
 
 const PIECE_BYTES: usize = 1 << 20;
@@ -133,8 +132,8 @@ pub(super) async fn read_piece(source: impl AsyncRead + Unpin, len: usize) -> io
 
 impl Writer {
     /// Creates a file that only its owner can read until it is complete, and gets `mode` then.
-    pub(super) async fn local(path: &Path, mode: u16) -> io::Result<Writer> {
-        let mut file = tokio::fs::File::options().write(true).create_new(true).mode(0o600).open(path).await?;
+    pub(super) fn local(path: &Path, mode: u16) -> io::Result<Writer> {
+        let mut file = tokio::fs::File::from_std(local_tree::create_file(path, 0o600)?);
         file.set_max_buf_size(PIECE_BYTES);
         Ok(Writer::Local { file, position: 0, path: path.into(), mode })
     }
@@ -169,7 +168,8 @@ impl Writer {
                 if let Some(size) = size {
                     file.set_len(size).await.at(shown)?;
                 }
-                set_local_attributes(&path, &SetAttr { mode: Some(mode), ..times.unwrap_or_default() }).at(shown)?;
+                let attributes = SetAttr { mode: Some(mode), ..times.unwrap_or_default() };
+                local_tree::set_attributes(&path, &attributes).at(shown)?;
 
                 // After a crash, the rename could otherwise leave an empty file in place of the old one.
                 if shown.symlink_metadata().is_ok_and(|replaced| replaced.is_file()) {

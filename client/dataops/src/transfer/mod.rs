@@ -168,6 +168,9 @@ impl Transfer {
     pub fn get<'a>(&'a mut self, from: &'a Path, to: &'a Path) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             match Source::cluster(&self.shared.fs, from).await {
+                Ok(source) if source.file_type == FileType::Directory && to.is_symlink() => {
+                    self.start(source, Target::Local(to.join(""))).await;
+                }
                 Ok(source) => self.start(source, Target::Local(to.into())).await,
                 Err(error) => self.shared.fail(Action::Copy, error),
             }
@@ -274,8 +277,6 @@ impl Transfer {
 
         if source.file_type != FileType::Directory {
             self.spawn(source, target).await;
-        } else if let Err(error) = target.refuse_local_symlink() {
-            self.shared.fail(Action::CreateDirectory, error);
         } else if let Some(dir) = self.create_directory(&source, &target).await {
             ancestors.push((source.path, dir));
         }

@@ -1,16 +1,12 @@
 //! Where a transfer writes: a name or a directory on this machine or in the cluster.
 
 use std::ffi::OsStr;
-use std::fs::Permissions;
-use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 use weft_client::fs::{self, Fs};
-use weft_client::{Cred, Found, Ino, Kind, Name, Refusal, RenameMode, SetAttr, SetTime, Volume};
+use weft_client::{Cred, Found, Ino, Kind, Name, Refusal, RenameMode, SetAttr, Volume, local_tree};
 
 use super::data::Writer;
 use super::source::Source;
@@ -56,8 +52,7 @@ impl Directory {
 
     pub(super) async fn set_attributes(&self, fs: &Fs, attributes: SetAttr) -> Result<()> {
         match self {
-            // The slash follows a symlink that the copy went through.
-            Directory::Local(path) => set_local_attributes(&path.join(""), &attributes).at(path),
+            Directory::Local(path) => local_tree::set_attributes(path, &attributes).at(path),
             Directory::Cluster { volume, ino, path } => {
                 volume.setattr(fs.cred(), *ino, attributes).await.map(drop).at(path)
             }
@@ -96,17 +91,6 @@ impl Target {
         }
     }
 
-    /// An earlier copy may have left a symlink here, and filling that would write outside the tree.
-    pub(super) fn refuse_local_symlink(&self) -> Result<()> {
-        match self {
-            Target::Local(path) if path.is_symlink() => {
-                let why = "it is a symlink here and a directory in the source: remove the link, and retry";
-                Err(io::Error::new(io::ErrorKind::AlreadyExists, why)).at(path)
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// Creates a copy of the directory `source`, or accepts an existing directory. Also returns the attributes that it
     /// must get once it is filled.
     pub(super) async fn create_directory(
@@ -120,10 +104,7 @@ impl Target {
 
         let Target::Cluster { volume, parent, name, path } = self else {
             let path = self.path();
-            match std::fs::create_dir(path) {
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
-                created => created.at(path)?,
-            }
+            local_tree::create_directory(path).at(path)?;
             return Ok((Directory::Local(path.into()), preserved.or(Some(mode_only(source.mode)))));
         };
 
@@ -154,7 +135,7 @@ impl Target {
     /// Creates a new file. Errors name `shown`, because users do not know temporary names.
     pub(super) async fn create_file(&self, fs: &Fs, mode: u16, preserve: bool, shown: &Path) -> Result<Writer> {
         match self {
-            Target::Local(path) => Writer::local(path, mode).await.at(shown),
+            Target::Local(path) => Writer::local(path, mode).at(shown),
             Target::Cluster { volume, parent, name, .. } => {
                 let (cred, mode) = creation(fs, mode, preserve);
                 let (file, ..) = volume.create_file(&cred, *parent, name.clone(), mode, true).await.at(shown)?;
@@ -174,7 +155,7 @@ impl Target {
         match self {
             Target::Local(path) => {
                 std::os::unix::fs::symlink(link, path).at(shown)?;
-                set_local_attributes(path, &times.unwrap_or_default()).at(shown)
+                local_tree::set_attributes(path, &times.unwrap_or_default()).at(shown)
             }
             Target::Cluster { volume, parent, name, .. } => {
                 let link = Bytes::copy_from_slice(link.as_os_str().as_bytes());
@@ -214,25 +195,6 @@ impl Target {
                 }
             }
         }
-    }
-}
-
-/// Sets the times, of a symlink itself if `path` names one, and the mode.
-pub(super) fn set_local_attributes(path: &Path, attributes: &SetAttr) -> io::Result<()> {
-    if let Some(SetTime::To(accessed)) = attributes.atime
-        && let Some(SetTime::To(modified)) = attributes.mtime
-    {
-        let times = Timestamps {
-            last_access: Timespec { tv_sec: accessed.secs, tv_nsec: accessed.nanos.into() },
-            last_modification: Timespec { tv_sec: modified.secs, tv_nsec: modified.nanos.into() },
-        };
-        rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?;
-    }
-
-    // Set-id bits mean nothing under another owner.
-    match attributes.mode {
-        Some(mode) => std::fs::set_permissions(path, Permissions::from_mode(u32::from(mode & 0o1777))),
-        None => Ok(()),
     }
 }
 
