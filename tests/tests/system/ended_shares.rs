@@ -184,6 +184,17 @@ fn a_share_stays_removed_if_it_was_moved_or_deleted() {
     );
     olga.run("weft ls /models/x");
     olga.fails("weft mkdir /models/x/new", "permission denied");
+
+    // A guest cannot list the snapshots.
+    let gil = user(&admin, "gil", "--group guests");
+    admin.run(
+        "weft mkdir -p /datasets/a/x; weft share /datasets/a --with g:guests --write
+        weft share /datasets/a/x --with g:ops --write; weft snapshot create datasets@s; weft rm -r /datasets/a/x",
+    );
+    gil.run("weft mkdir /datasets/a/x; weft share /datasets/a/x --with g:ops");
+    admin.run("weft snapshot rollback datasets@s");
+    olga.run("weft ls /datasets/a/x");
+    olga.fails("weft mkdir /datasets/a/x/new", "permission denied");
 }
 
 #[test]

@@ -171,9 +171,13 @@ impl Grant {
         self.subjects.iter().filter(|each| self.access == Access::Read && is_writer(each)).collect()
     }
 
-    /// The new readers who could write to what this path has replaced.
+    /// The new readers who could write to what this path has replaced. If that is unknown, all of them count.
     async fn former_writers(&self, fs: &Fs) -> Result<Vec<&Subject>> {
-        let former = if self.access == Access::Read { self.top.predecessors(fs).await? } else { Vec::new() };
+        if self.access != Access::Read {
+            return Ok(Vec::new());
+        }
+        let Some(former) = self.top.predecessors(fs).await? else { return Ok(self.subjects.iter().collect()) };
+
         let could_write =
             |who| former.iter().any(|attr| Acls::of(attr).access.effective(who).unwrap_or(0) & WRITE != 0);
         Ok(self.subjects.iter().filter(|subject| could_write(subject.who)).collect())

@@ -86,13 +86,17 @@ impl Node {
         (attr.kind == Kind::File && !is_sealed(attr)).then(|| format!("a file that replaces {} {why}", self.shown()))
     }
 
-    /// The attributes of the other inodes that have its path in snapshots, as far as the caller sees them.
-    pub(super) async fn predecessors(&self, fs: &Fs) -> Result<Vec<Attr>> {
+    /// The attributes of the other inodes that have its path in snapshots. `None` if the caller cannot see them all.
+    pub(super) async fn predecessors(&self, fs: &Fs) -> Result<Option<Vec<Attr>>> {
         let mut found = Vec::new();
+        if is_sealed(&self.inode.found) {
+            return Ok(Some(found));
+        }
+
         let snapshots = Box::pin(self.inode.volume.snapshots(fs.cred())).await.at(&self.path);
-        let snapshots = visible(snapshots)?.unwrap_or_default();
-        if snapshots.is_empty() || is_sealed(&self.inode.found) {
-            return Ok(found);
+        let Some(snapshots) = visible(snapshots)? else { return Ok(None) };
+        if snapshots.is_empty() {
+            return Ok(Some(found));
         }
 
         let mut root = self.path.as_path();
@@ -107,10 +111,15 @@ impl Node {
         for snapshot in snapshots {
             let mut path = root.join(".snapshot").join(snapshot.name.to_string());
             path.extend(&below);
-            let attr = visible(fs.symlink_metadata(path).await.map_err(Error::from))?;
-            found.extend(attr.filter(|attr| attr.ino != self.inode.found.ino));
+            match fs.symlink_metadata(path).await.map_err(Error::from) {
+                Ok(attr) if attr.ino == self.inode.found.ino => {}
+                Ok(attr) => found.push(attr),
+                Err(error) if error.is_absent() || error.is_bad_path() => {}
+                Err(error) if error.is_transient() => return Err(error),
+                Err(_) => return Ok(None),
+            }
         }
-        Ok(found)
+        Ok(Some(found))
     }
 
     /// The path of its manifest, if it may be the top of a version.
