@@ -25,6 +25,7 @@ use weft_core::limits::{BLOCK, MAX_CHUNK};
 use weft_core::refusal::Refusal;
 
 use self::files::Files;
+use self::reader::Caching;
 pub use self::reader::{Blocks, ChunkReader};
 pub(crate) use self::state::{SegmentState, Spare, State};
 use super::completion::{self, CompletedWrite};
@@ -299,13 +300,12 @@ impl Store {
         Ok(true)
     }
 
-    /// Reads and verifies a whole chunk, bypassing the header cache and, if it is large, the page cache. Returns its length.
+    /// Reads and verifies a whole chunk, bypassing the header cache and the page cache. Returns its length.
     ///
     /// # Errors
     /// The chunk is absent or corrupt, or the disk fails.
     pub async fn verify(&self, key: ChunkKey) -> Result<u32, Refusal> {
-        self.inner.heads.remove(key);
-        let reader = self.reader(key).await?;
+        let reader = self.stored_reader(key).await?;
         let len = reader.chunk_len();
         let mut at = 0;
         while at < len {
@@ -402,10 +402,18 @@ impl Store {
         Ok(ChunkReader { inner: self.inner.clone(), key, head, file })
     }
 
+    /// Opens a chunk by the header that the disk holds.
+    async fn stored_reader(&self, key: ChunkKey) -> Result<ChunkReader, Refusal> {
+        self.inner.heads.remove(key);
+        let place = self.inner.find(key)?.ok_or(Refusal::NoChunk)?;
+        let head = self.inner.read_head(key, place, Caching::Bypass).await?;
+        let file = self.inner.file(place.segment).await?;
+        Ok(ChunkReader { inner: self.inner.clone(), key, head, file })
+    }
+
     /// Opens a chunk as a restarted node would. A cached header or descriptor outlives the loss of the original.
     pub(crate) async fn uncached_reader(&self, key: ChunkKey) -> Result<ChunkReader, Refusal> {
-        self.inner.heads.remove(key);
-        let reader = self.reader(key).await?;
+        let reader = self.stored_reader(key).await?;
 
         let path = segment::path(&self.inner.segments, reader.head.place.segment);
         match self.inner.disk.open(&path, OpenMode::Read).await {
@@ -603,9 +611,18 @@ impl Inner {
         if let Some(head) = self.heads.get(key).filter(|head| head.place == place) {
             return Ok(head);
         }
+        self.read_head(key, place, Caching::Keep).await
+    }
+
+    async fn read_head(
+        &self,
+        key: ChunkKey,
+        place: ChunkLocation,
+        caching: Caching,
+    ) -> Result<Arc<ChunkHeader>, Refusal> {
         let generation = self.state.lock().segments.get(&place.segment).map(|known| known.header.instance.generation);
         let file = self.file(place.segment).await?;
-        let bytes = file.read(place.offset, head_len(place.len).min(MAX_HEAD)).await;
+        let bytes = caching.read(&*file, place.offset, head_len(place.len).min(MAX_HEAD)).await;
         let bytes = bytes.map_err(|error| disk_failed(&format!("read segment {}", place.segment), &error))?;
         let instance = SegmentInstance { segment: place.segment, generation: generation.unwrap_or(0) };
         match Record::decode(&bytes, instance, place.offset) {

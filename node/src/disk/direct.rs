@@ -24,7 +24,7 @@ const ALIGN: usize = 4096;
 /// Size of the bounce buffer, small enough to stay in the CPU cache.
 const BUFFER_BYTES: usize = 1 << 20;
 /// Shorter runs use the page cache: they are cheap there, and small data is often read soon.
-pub(super) const MIN_DIRECT_BYTES: u64 = 256 << 10;
+pub(crate) const MIN_DIRECT_BYTES: u64 = 256 << 10;
 
 /// The direct I/O handle of one file, opened on first use.
 #[derive(Default)]

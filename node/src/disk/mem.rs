@@ -35,6 +35,8 @@ struct Inner {
     fail_flushes: bool,
     /// The offset at which reads of any file fail.
     unreadable: Option<u64>,
+    /// The same for direct reads alone: the page cache still has a good copy.
+    unreadable_directly: Option<u64>,
     free_bytes: Option<u64>,
 }
 
@@ -153,6 +155,12 @@ impl MemDisk {
     #[cfg(test)]
     pub(crate) fn fail_reads(&self, offset: Option<u64>) {
         self.inner.lock().unreadable = offset;
+    }
+
+    /// Like `fail_reads`, for damage that the page cache hides.
+    #[cfg(test)]
+    pub(crate) fn fail_direct_reads(&self, offset: Option<u64>) {
+        self.inner.lock().unreadable_directly = offset;
     }
 
     /// Simulates a power failure. Each sector of an unflushed or waiting write survives at random, determined by
@@ -330,6 +338,14 @@ impl DiskFile for MemFile {
         let end = (offset as usize).checked_add(len);
         let bytes = end.and_then(|end| file.bytes.get(offset as usize..end));
         bytes.map(Bytes::copy_from_slice).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    }
+
+    async fn read_direct(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        let unreadable = self.live()?.unreadable_directly;
+        if unreadable.is_some_and(|at| at >= offset && at - offset < len as u64) {
+            return Err(io::Error::other("the read failed"));
+        }
+        self.read(offset, len).await
     }
 
     fn write_durable(&self, offset: u64, parts: Vec<Bytes>, done: WriteDone) {

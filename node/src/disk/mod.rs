@@ -11,6 +11,7 @@ mod ring;
 mod sys;
 mod writer;
 
+pub(crate) use direct::MIN_DIRECT_BYTES;
 #[doc(hidden)]
 pub use mem::MemDisk;
 pub use real::RealDisk;

@@ -382,7 +382,7 @@ impl DiskFile for RealFile {
 
     async fn read_direct(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let is_inside = offset.checked_add(len as u64).is_some_and(|end| end <= self.len());
-        if !is_inside || (len as u64) < direct::MIN_DIRECT_BYTES {
+        if !is_inside {
             return self.read(offset, len).await;
         }
 

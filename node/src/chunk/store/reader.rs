@@ -1,7 +1,7 @@
 //! Reading an open chunk.
 //!
-//! Filling the page cache costs more than sending the data, and a scan reads each byte once. So a range enters the cache
-//! only when it is read for the second time.
+//! Filling the page cache costs more than sending the data, and a scan reads each byte once. So a long range enters the
+//! cache only when it is read for the second time.
 
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use super::{Inner, disk_failed};
 use crate::chunk::format::head_len;
 use crate::chunk::header_cache::ChunkHeader;
 use crate::chunk::index::ChunkKey;
+use crate::disk::MIN_DIRECT_BYTES;
 use crate::env::{DiskFile, FileLocation};
 
 /// An open chunk.
@@ -36,11 +37,20 @@ pub struct Blocks {
     pub sums: Vec<u32>,
 }
 
-/// Whether a long read goes through the page cache. A short one always does.
+/// Whether a read goes through the page cache.
 #[derive(Clone, Copy)]
-enum Caching {
+pub(super) enum Caching {
     Keep,
     Bypass,
+}
+
+impl Caching {
+    pub(super) async fn read(self, file: &dyn DiskFile, offset: u64, len: usize) -> std::io::Result<Bytes> {
+        match self {
+            Caching::Keep => file.read(offset, len).await,
+            Caching::Bypass => file.read_direct(offset, len).await,
+        }
+    }
 }
 
 impl ChunkReader {
@@ -77,7 +87,9 @@ impl ChunkReader {
     /// # Errors
     /// The data is corrupt, or the disk fails.
     pub async fn read(&self, start: u32, end: u32) -> Result<Blocks, Refusal> {
-        let caching = if self.head.reads.note(start) { Caching::Keep } else { Caching::Bypass };
+        let is_repeated = self.head.reads.note(start);
+        let is_short = u64::from(end.min(self.chunk_len()).saturating_sub(start)) < MIN_DIRECT_BYTES;
+        let caching = if is_repeated || is_short { Caching::Keep } else { Caching::Bypass };
         self.read_blocks(start, end, caching).await
     }
 
@@ -98,10 +110,7 @@ impl ChunkReader {
         let end = (last * BLOCK).min(place.len);
         let at = place.offset + head_len(place.len) as u64 + u64::from(offset);
 
-        let data = match caching {
-            Caching::Keep => self.file.read(at, (end - offset) as usize).await,
-            Caching::Bypass => self.file.read_direct(at, (end - offset) as usize).await,
-        };
+        let data = caching.read(&*self.file, at, (end - offset) as usize).await;
         let data = data.map_err(|error| disk_failed(&format!("read segment {}", place.segment), &error))?;
 
         let sums = self.head.sums.get(first as usize..last as usize).unwrap_or_default().to_vec();

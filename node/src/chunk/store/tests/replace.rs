@@ -17,6 +17,20 @@ async fn corrupt(mem: &MemDisk, store: &Store, counter: u64) -> ChunkLocation {
 }
 
 #[tokio::test]
+async fn verification_finds_damage_that_the_page_cache_hides() {
+    let (mem, disk) = mem();
+    let store = open(&disk, &MemoryIndexes).await.unwrap();
+    store.put(chunk(0, 9000)).await.unwrap();
+    let header = place(&store, 0).await.offset;
+
+    for damaged in [header, header + head_len(9000) as u64] {
+        mem.fail_direct_reads(Some(damaged));
+        assert!(matches!(store.verify(key(0)).await, Err(Refusal::DiskFailed { .. })));
+        assert_eq!(read(&store, 0).await.unwrap(), bytes(0, 9000), "a client's short read uses the cache");
+    }
+}
+
+#[tokio::test]
 async fn the_new_copy_is_read_immediately_and_after_restarts() {
     let (mem, disk) = mem();
     let root = tempfile::tempdir().unwrap();
