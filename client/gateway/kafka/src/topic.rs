@@ -43,13 +43,6 @@ pub struct Config {
     pub segment_bytes: u64,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Creation {
-    Explicit,
-    /// The topic may have existed before a rollback or a failover, and have consumers that are past its start.
-    OnFirstUse,
-}
-
 #[derive(Serialize, Deserialize)]
 struct Stored {
     format: u32,
@@ -325,18 +318,13 @@ impl Topics {
         self.create_with(name, &Settings::of_stored(&config, Given::new())?).await
     }
 
-    /// [`Topics::create`] with all settings.
-    pub async fn create_with(&self, name: &str, settings: &Settings) -> Result<Topic> {
-        self.create_as(name, settings, Creation::Explicit).await
-    }
-
     /// Creates the topic that a client has assumed to exist.
     pub(crate) async fn create_on_first_use(&self, name: &str) -> Result<Topic> {
-        let settings = Settings::of_stored(&Config::new(1, None, None), Given::new())?;
-        self.create_as(name, &settings, Creation::OnFirstUse).await
+        self.create(name, Config::new(1, None, None)).await
     }
 
-    async fn create_as(&self, name: &str, settings: &Settings, creation: Creation) -> Result<Topic> {
+    /// [`Topics::create`] with all settings.
+    pub async fn create_with(&self, name: &str, settings: &Settings) -> Result<Topic> {
         check_name(name)?;
         let path = self.path(name);
         self.fs.create_dir_all(&path).await.map_err(|error| in_mirror(error.into(), name))?;
@@ -361,8 +349,8 @@ impl Topics {
 
         let slot = dir.volume.slot_history().await?;
         let timeline = Timeline::of(dir, &slot).await?;
-        let may_be_lost = creation == Creation::OnFirstUse && timeline.may_replace_lost_topic();
-        let timeline = if may_be_lost { LOST_TIMELINE.into() } else { timeline.name() };
+        // It may have existed before a rollback or a failover, and have consumers that are past its start.
+        let timeline = if timeline.may_replace_lost_topic() { LOST_TIMELINE.into() } else { timeline.name() };
 
         let stored = Stored::new(rand::random(), Birth::of_new(dir, &slot), Some(timeline), settings, false);
         match dir.write_json(CONFIG, Expect::Absent, &stored).await {

@@ -149,7 +149,9 @@ def test_deleted_logs_never_overlap(name: str) -> None:
     assert [*offsets, produce()] == [0, 2**31, 2 * 2**31]
 
     weft("stream", "create", "new", *streams)
-    assert [produce("own"), produce("new")] == [0, 0]
+    assert produce("own") == 0
+    # The deleted volume may have had a topic of this name.
+    assert produce("new") >= 2**28
 
 
 def test_a_gateway_misses_a_promotion_and_its_undo(name: str) -> None:
@@ -204,7 +206,9 @@ def test_a_topic_that_a_restored_copy_may_lack_starts_above_its_former_offsets()
         weft("cluster", "skip-numbers")
         assert send(gateway.config, "after", ["v"])[0] >= 2**28
         weft("stream", "create", "new")
-        assert send(gateway.config, "new", ["v"]) == [0]
+        assert send(gateway.config, "new", ["v"])[0] >= 2**28
+        weft("stream", "create", "dense", "--set", "failover.skip.offsets=false")
+        assert send(gateway.config, "dense", ["v"]) == [0]
 
 
 def test_a_topic_that_is_lost_twice_starts_higher_each_time():
