@@ -13,8 +13,14 @@ fn produce(shell: &Shell, topic: &str) -> i64 {
     last["offset"].as_i64().unwrap()
 }
 
+/// Publishes a model beside the topics, and returns its version.
+fn publish(shell: &Shell, name: &str) -> u64 {
+    let published = shell.json(&format!("echo weights >f; weft model publish f /streams/models/{name} --json"));
+    published["version"].as_u64().unwrap()
+}
+
 #[test]
-fn a_promoted_mirror_skips_offsets_unless_its_source_confirms_that_it_has_all() {
+fn a_promoted_mirror_skips_offsets_and_versions_unless_its_source_confirms_that_it_has_all() {
     let home = Cluster::start_secure(1);
     let away = home.start_beside();
     trust_by(&home, &away, "away", &[]);
@@ -26,22 +32,29 @@ fn a_promoted_mirror_skips_offsets_unless_its_source_confirms_that_it_has_all() 
         weft stream create dense --set failover.skip.offsets=false
         for topic in used idle dense; do echo kept | weft stream produce $topic; done",
     );
+    assert_eq!(["used", "idle"].map(|model| publish(&here, model)), [1, 1]);
     there.run("weft mirror create --from home:streams --to streams --continuous --wait; weft mirror pause streams");
 
+    assert_eq!(["used", "idle"].map(|model| publish(&here, model)), [2, 2]);
     let lost = ["used", "unused", "idle", "dense"].map(|topic| produce(&here, topic));
     assert_eq!(there.json("weft mirror promote streams --json")["complete"], false);
     let last = produce(&there, "used");
     assert!(last > lost[0] && produce(&there, "unused") > lost[1]);
     assert_eq!(produce(&there, "dense"), lost[3]);
+    let version = publish(&there, "used");
+    assert!(version > 2);
+    assert_eq!(["used", "new"].map(|model| publish(&there, model)), [version + 1, 1]);
 
     here.run("weft mirror reverse streams --continuous --wait");
     assert_eq!(here.json("weft mirror promote streams --json")["complete"], true);
     assert_eq!(produce(&here, "used"), last + 1);
+    assert_eq!(publish(&here, "used"), version + 2);
 
     here.run("weft mirror delete streams --all");
     assert_eq!(produce(&here, "used"), last + 2);
     // It was not written at the other site, and the reversal has discarded its tail.
     assert!(produce(&here, "idle") > lost[2]);
+    assert!(publish(&here, "idle") > 2);
 }
 
 #[test]

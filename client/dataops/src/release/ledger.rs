@@ -74,6 +74,8 @@ pub(super) struct Numbering {
     pub(super) skip: u64,
     /// Whether [`Ledger::record_skip`] must follow the publication.
     pub(super) is_skip_new: bool,
+    /// The time of a mirror's promotion, if [`Ledger::record_promotion`] must follow the publication.
+    pub(super) new_promotion: Option<Timestamp>,
 }
 
 impl Ledger {
@@ -326,7 +328,24 @@ impl Ledger {
         let is_skip_new = skip > 0 && self.skip_recorded_in(STAGING).await? != Some(skip);
         let is_due = is_skip_new && !self.has_skipped(skip, published).await?;
         let next = if is_due { last + skip + 1 } else { last + 1 };
-        Ok(Numbering { last, next, skip, is_skip_new })
+
+        let (new_promotion, skipped) = Box::pin(self.new_promotion()).await?.unzip();
+        Ok(Numbering { last, next: next + skipped.unwrap_or(0), skip, is_skip_new, new_promotion })
+    }
+
+    /// The time of a mirror's promotion that the numbers have not accounted for, and how many of them it skips.
+    async fn new_promotion(&self) -> Result<Option<(Timestamp, u64)>> {
+        let promotion = self.volume.mirror_promotion(self.fs.cred()).await.at(&self.path)?;
+        let Some(promotion) = promotion else { return Ok(None) };
+
+        let recorded = self.recorded_in(STAGING, promotion_xattr()).await?;
+        let promoted = recorded.as_deref().and_then(parse_time);
+        if promoted == Some(promotion.time) {
+            return Ok(None);
+        }
+
+        let skip = self.skip_recorded_in(STAGING).await?.unwrap_or(0);
+        Ok(Some((promotion.time, promotion.numbers_to_skip(promoted, skip))))
     }
 
     /// Whether the versions up to the one last `published` show that they have accounted for the skip with this count.
@@ -342,18 +361,27 @@ impl Ledger {
         Ok(has_gap(history.iter().filter_map(|event| event.version), count))
     }
 
-    /// The [`skip_xattr`] of an entry; `None` if that is gone or closed to this user, or did not record it.
     async fn skip_recorded_in(&self, entry: &str) -> Result<Option<u64>> {
+        Ok(self.recorded_in(entry, skip_xattr()).await?.and_then(|count| count.parse().ok()))
+    }
+
+    /// An attribute of an entry; `None` if that is gone or closed to this user, or did not record it.
+    async fn recorded_in(&self, entry: &str, xattr: XattrName) -> Result<Option<String>> {
         let Some(dir) = self.lookup(entry).await? else { return Ok(None) };
-        match self.volume.get_xattr(self.fs.cred(), dir.ino, skip_xattr()).await {
+        match self.volume.get_xattr(self.fs.cred(), dir.ino, xattr).await {
             Err(weft_client::Error::Refused(Refusal::NoXattr | Refusal::Denied)) => Ok(None),
-            value => Ok(String::from_utf8_lossy(&value.at(&self.path)?).parse::<u64>().ok()),
+            value => Ok(Some(String::from_utf8_lossy(&value.at(&self.path)?).into_owned())),
         }
     }
 
     /// Records that the numbers have accounted for a skip, in a place that outlasts the versions.
     pub(super) async fn record_skip(&self, count: u64) -> Result<()> {
-        record_skip(&self.fs, &self.path, count).await
+        record(&self.fs, &self.path, skip_xattr(), count.to_string()).await
+    }
+
+    /// The same for a mirror's promotion.
+    pub(super) async fn record_promotion(&self, time: Timestamp) -> Result<()> {
+        record(&self.fs, &self.path, promotion_xattr(), format_time(time)).await
     }
 
     /// The switch that sets or removes an alias.
@@ -425,10 +453,18 @@ fn has_gap(versions: impl IntoIterator<Item = u64>, count: u64) -> bool {
         .any(|version| version.checked_sub(std::mem::replace(&mut previous, version)) == Some(count + 1))
 }
 
-async fn record_skip(fs: &Fs, ledger: &str, count: u64) -> Result<()> {
+fn format_time(time: Timestamp) -> String {
+    format!("{}.{:09}", time.secs, time.nanos)
+}
+
+fn parse_time(text: &str) -> Option<Timestamp> {
+    let (secs, nanos) = text.split_once('.')?;
+    Some(Timestamp { secs: secs.parse().ok()?, nanos: nanos.parse().ok()? })
+}
+
+async fn record(fs: &Fs, ledger: &str, xattr: XattrName, value: String) -> Result<()> {
     let dir = fs.locate_symlink(join(ledger, STAGING)).await?;
-    let value = count.to_string().into();
-    dir.volume.set_xattr(fs.cred(), dir.found.ino, skip_xattr(), value, XattrMode::Set).await.at(ledger)
+    dir.volume.set_xattr(fs.cred(), dir.found.ino, xattr, value.into(), XattrMode::Set).await.at(ledger)
 }
 
 /// A discarded history marks a path that is being deleted, or whose deletion was interrupted.
@@ -475,8 +511,12 @@ async fn initialize(fs: &Fs, path: &str, note: String) -> Result<()> {
     // A new path starts at 1, whatever was skipped before.
     let dir = fs.locate_fenced(path).await?;
     if let (_, Some(skip)) = dir.volume.numbering(dir.found.ino).await.at(path)? {
-        record_skip(fs, path, skip.count).await?;
+        record(fs, path, skip_xattr(), skip.count.to_string()).await?;
     }
+    if let Some(promotion) = Box::pin(dir.volume.mirror_promotion(fs.cred())).await.at(path)? {
+        record(fs, path, promotion_xattr(), format_time(promotion.time)).await?;
+    }
+
     if dir.found.default_acl.is_some() {
         Box::pin(open_dependents(fs, path)).await?;
     }
@@ -506,6 +546,11 @@ pub(super) fn listed_xattr() -> XattrName {
 /// publication, or of the ledger's creation.
 pub(super) fn skip_xattr() -> XattrName {
     XattrName::parse("user.weft.skip").expect("a valid name")
+}
+
+/// On [`STAGING`]: the time of the latest promotion of a mirror at the last publication, or at the ledger's creation.
+fn promotion_xattr() -> XattrName {
+    XattrName::parse("user.weft.promoted").expect("a valid name")
 }
 
 pub(super) fn record_path(ledger: &str, number: u64) -> String {

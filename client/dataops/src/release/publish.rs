@@ -305,13 +305,13 @@ impl Filled {
             return Err(weft_client::Error::from(Refusal::Changed).into());
         }
 
-        let Numbering { last, next: version, skip, is_skip_new } = ledger.numbering().await?;
+        let Numbering { last, next: version, skip, is_skip_new, new_promotion } = ledger.numbering().await?;
         if matches!(place, Place::At(number) if number != version) {
             return Err(weft_client::Error::from(Refusal::Changed).into());
         }
         staged.set_skip(skip).await?;
         if version > last + 1 {
-            let why = "the cluster was restored or recovered, and may have lost versions with such numbers";
+            let why = "a restore, a recovery or a failover may have lost versions with such numbers";
             warnings.push(format!("the numbers {} to {} were skipped: {why}", last + 1, version - 1));
         }
 
@@ -334,6 +334,11 @@ impl Filled {
         let aliases = commit(staged, &info, revision, alias).await?;
         if is_skip_new && let Err(error) = ledger.record_skip(skip).await {
             warnings.push(format!("the numbers may skip again once version {version} is retired: {error}"));
+        }
+        if let Some(time) = new_promotion
+            && let Err(error) = ledger.record_promotion(time).await
+        {
+            warnings.push(format!("the numbers may skip again after version {version}: {error}"));
         }
 
         let mut release = Release { path: ledger.path.clone(), aliases, info };

@@ -1,4 +1,4 @@
-//! The record of a space's last promoted mirror, from which event streams learn that they may have lost records.
+//! The record of a space's last promoted mirror, from which topics and releases learn that they may lack writes.
 //!
 //! It outlasts the mirror's state and holds for all clones, but no mirror carries it.
 
@@ -7,6 +7,7 @@ use crate::level::FeatureLevel;
 use crate::namespace::records;
 use crate::namespace::restrictions::space_of;
 use crate::namespace::tx::Tx;
+use crate::site::numbers;
 use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 use crate::{codec, keys, machine};
@@ -19,6 +20,22 @@ pub struct MirrorPromotion {
     pub time: Timestamp,
     /// Those of the source, if that has confirmed afterwards that it has nothing newer.
     pub source: Option<LossMarks>,
+}
+
+impl MirrorPromotion {
+    /// How many numbers a sequence leaves out, if it last accounted for the promotion at `promoted` and for the
+    /// cluster's skip with the count `skip`. Two mirrors of one source differ in this, as their times do.
+    pub fn numbers_to_skip(self, promoted: Option<Timestamp>, skip: u64) -> u64 {
+        // A confirmation does not cover what the source itself has lost.
+        let covers = |source: LossMarks| {
+            source.promoted == promoted && (source.skip == 0 || source.skip == skip) && source.swap == 0
+        };
+
+        if promoted == Some(self.time) || self.source.is_some_and(covers) {
+            return 0;
+        }
+        numbers::count(self.time.millis().unsigned_abs())
+    }
 }
 
 /// The latest events after which a volume may lack writes that were acknowledged at its path.
@@ -64,4 +81,27 @@ fn read(view: &dyn View, space: SpaceId) -> Result<Option<MirrorPromotion>, View
 
 fn write(tx: &mut Tx<'_>, promotion: MirrorPromotion) {
     tx.out.put(keys::mirror_promotion(tx.head.space), codec::encode(&promotion));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_skip_once_unless_nothing_was_lost() {
+        let time = Timestamp { secs: 50, nanos: 0 };
+        let earlier = Some(Timestamp { secs: 10, nanos: 0 });
+        let skips = |source, promoted, skip| MirrorPromotion { time, source }.numbers_to_skip(promoted, skip) > 0;
+        assert!(skips(None, None, 0) && skips(None, earlier, 0) && !skips(None, Some(time), 0));
+
+        let whole = LossMarks::default();
+        assert!(!skips(Some(whole), None, 0));
+        assert!(skips(Some(LossMarks { swap: 7, ..whole }), None, 0));
+
+        let failed_back = Some(LossMarks { promoted: earlier, ..whole });
+        assert!(skips(failed_back, None, 0) && !skips(failed_back, earlier, 0));
+
+        let restored = Some(LossMarks { skip: 1234, ..whole });
+        assert!(skips(restored, None, 0) && !skips(restored, None, 1234));
+    }
 }

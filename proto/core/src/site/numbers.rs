@@ -46,10 +46,15 @@ pub fn latest(view: &dyn View) -> Result<Option<NumberSkip>, ViewError> {
     get(view, &keys::site_number_skip())
 }
 
+/// How many numbers a skip leaves out.
+pub(crate) fn count(random: u64) -> u64 {
+    MIN_SKIP + random % (MAX_SKIP - MIN_SKIP)
+}
+
 /// Skips the numbers of requests, and records the skip for publishers, who choose the numbers of versions.
 pub(super) fn skip(out: &mut Overlay<'_>, now: Timestamp, random: u64) -> Result<SiteOutcome, Fail> {
     let time = latest(out)?.map_or(now, |before| before.time.max(now));
-    let skip = NumberSkip { time, count: MIN_SKIP + random % (MAX_SKIP - MIN_SKIP) };
+    let skip = NumberSkip { time, count: count(random) };
     out.put(keys::site_number_skip(), codec::encode(&skip));
 
     let mut counters = Counters::read(out)?;

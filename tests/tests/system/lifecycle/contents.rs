@@ -148,7 +148,6 @@ impl Model {
         self.volume(name).snapshots.clear();
         self.nested = None;
         self.facts.highest.clear();
-        self.facts.skips.clear();
         self.facts.readers.clear();
 
         let is_there = |input: &Input| matches!(input, Input::Dataset(number) if self.copies_of_dataset(*number) > 0);

@@ -100,6 +100,10 @@ impl Run {
         let promote = Step { command, event: Some(Event::Keeps), ..Step::default() };
         self.take(&away, &promote).await;
         away.check_recorded(&promote).await;
+
+        let ledger = away.admin.locate(format!("/{MAIN}/{MODELS}")).await.unwrap();
+        let promotion = ledger.volume.mirror_promotion(away.admin.cred()).await.unwrap();
+        self.model.skip_numbers(promotion.expect("it is recorded").numbers_to_skip(None, 0));
         for _ in 0..STEPS_AFTER_FAILOVER {
             self.step(&mut away, None).await;
         }
