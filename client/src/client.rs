@@ -127,6 +127,9 @@ impl Client {
         pool: Arc<Pool>,
     ) -> BoxFuture<'static, Result<Client>> {
         Box::pin(async move {
+            // The real clock notices only the suspends after its first reading.
+            parts.clock.was_suspended_since(tokio::time::Instant::now());
+
             let shared = Arc::new(Shared {
                 topology: Topology::default(),
                 sessions: Sessions::default(),

@@ -2,11 +2,13 @@
 //! [`ClientEnv::real`]; the simulator passes its own implementations.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use rand::Rng as _;
 use rand::rngs::SmallRng;
+use tokio::time::Instant;
+use weft_core::limits::LEASE_MS;
 use weft_core::time::Timestamp;
 pub use weft_proto::link::{Dial, Link, Loopback, Tcp};
 pub use weft_proto::trust::{Credential, CredentialError};
@@ -67,6 +69,17 @@ impl ClientEnv {
 pub trait Clock: Send + Sync + 'static {
     /// The current time. It may jump in either direction.
     fn now(&self) -> Timestamp;
+
+    /// Whether the machine may have been suspended since `at`. Tokio's time stops meanwhile, so a lease from before
+    /// then may have ended.
+    fn was_suspended_since(&self, _at: Instant) -> bool {
+        false
+    }
+}
+
+/// Whether a lease or lock lease that was granted until `until` still holds. A suspend ends it.
+pub(crate) fn is_unexpired(clock: &dyn Clock, until: Instant, now: Instant) -> bool {
+    now < until && !clock.was_suspended_since(until - Duration::from_millis(LEASE_MS.into()))
 }
 
 /// A random number generator.
@@ -85,6 +98,10 @@ impl Clock for SystemClock {
             Ok(since) => Timestamp { secs: since.as_secs() as i64, nanos: since.subsec_nanos() },
             Err(_) => Timestamp::default(),
         }
+    }
+
+    fn was_suspended_since(&self, at: Instant) -> bool {
+        weft_proto::suspend::since(at)
     }
 }
 

@@ -79,6 +79,10 @@ impl Clock for ExtrapolatedClock {
     fn now(&self) -> Timestamp {
         self.time.after(self.read.elapsed())
     }
+
+    fn was_suspended_since(&self, at: Instant) -> bool {
+        weft_proto::suspend::since(at)
+    }
 }
 
 /// The user of a request.

@@ -21,6 +21,7 @@ use weft_core::namespace::restrictions::SNAPSHOT_CACHE_TTL;
 use weft_core::refusal::Refusal;
 
 use crate::client::Shared;
+use crate::env::Clock;
 use crate::error::{Error, Result};
 use crate::session::Session;
 
@@ -194,6 +195,14 @@ impl SnapshotCache {
         past.learn(query, answer);
     }
 
+    /// Drops a cache whose confirmation is older than a suspend, and so of unknown age.
+    fn drop_if_suspended(&self, key: Key, clock: &dyn Clock) {
+        let mut snapshot_cache = self.0.lock();
+        if snapshot_cache.get(&key).is_some_and(|past| clock.was_suspended_since(past.confirmed)) {
+            snapshot_cache.remove(&key);
+        }
+    }
+
     /// Drops the caches of all snapshots of a volume, after one was deleted or not found.
     pub(crate) fn invalidate(&self, volume: VolumeId) {
         self.0.lock().retain(|(of, _), _| *of != volume);
@@ -211,6 +220,7 @@ impl Shared {
         query: &Query,
     ) -> Result<Answer> {
         let key = (volume, epoch);
+        self.snapshot_cache.drop_if_suspended(key, &*self.parts.clock);
         if let Some(answer) = self.snapshot_cache.answer(key, cred, query) {
             return answer.map_err(Error::Refused);
         }

@@ -180,6 +180,10 @@ impl Clock for SettledClock {
     fn counted(&self) -> Timestamp {
         self.update(|settled, _| settled).0.time
     }
+
+    fn was_suspended_since(&self, at: Instant) -> bool {
+        self.machine.was_suspended_since(at)
+    }
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use tokio::time::Instant;
 use weft_core::time::Timestamp;
 use weft_proto::link::{Dial, Listen};
 
@@ -55,6 +56,12 @@ pub trait Clock: Send + Sync + 'static {
     /// As [`Clock::settled`], but a step back is not followed at once either. Nodes report and exchange this time.
     fn counted(&self) -> Timestamp {
         self.settled()
+    }
+
+    /// Whether the machine may have been suspended since `at`. Tokio's time stops meanwhile, so a lease from before
+    /// then may have ended.
+    fn was_suspended_since(&self, _at: Instant) -> bool {
+        false
     }
 }
 

@@ -14,6 +14,7 @@ use rand::TryRng;
 use rand::rngs::SysRng;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
+use tokio::time::Instant;
 use weft_core::time::Timestamp;
 use weft_proto::link::Tcp;
 
@@ -86,6 +87,10 @@ impl Clock for RealClock {
                 Timestamp { secs: -(before.as_secs() as i64) - i64::from(nanos != 0), nanos }
             }
         }
+    }
+
+    fn was_suspended_since(&self, at: Instant) -> bool {
+        weft_proto::suspend::since(at)
     }
 }
 

@@ -62,6 +62,7 @@ use self::state::LeaseStates;
 use self::uploads::Uploads;
 use self::watch::Watches;
 use crate::client::Shared;
+use crate::env::Clock;
 use crate::error::{Error, Result};
 use crate::fence::Target;
 use crate::meta::Failed;
@@ -205,7 +206,14 @@ impl Leases {
             volume,
             lost,
             listeners: self.listeners.clone(),
-            inner: Mutex::new(Inner::new(&shared.options, shared.pool.clone(), volume, session.client, session.space)),
+            inner: Mutex::new(Inner::new(
+                &shared.options,
+                shared.pool.clone(),
+                shared.parts.clock.clone(),
+                volume,
+                session.client,
+                session.space,
+            )),
             acquiring: tokio::sync::Mutex::new(()),
             direct: tokio::sync::RwLock::new(()),
             changed: Notify::new(),
@@ -547,12 +555,19 @@ impl WriteBackErrors {
 }
 
 impl Inner {
-    fn new(options: &ConnectOptions, pool: Arc<Pool>, volume: VolumeId, client: ClientId, space: SpaceId) -> Inner {
+    fn new(
+        options: &ConnectOptions,
+        pool: Arc<Pool>,
+        clock: Arc<dyn Clock>,
+        volume: VolumeId,
+        client: ClientId,
+        space: SpaceId,
+    ) -> Inner {
         Inner {
             states: LeaseStates::default(),
             to_invalidate: Vec::new(),
             unchanged_since: BTreeMap::new(),
-            reads: Reads::new(options.read_leases, volume, space, MetadataShare::new(pool)),
+            reads: Reads::new(options.read_leases, volume, space, MetadataShare::new(pool), clock),
             walk: walk::Walk::default(),
             removal: tree_removal::Progress::default(),
             writes: Writes { enabled: options.write_leases, ..Writes::default() },

@@ -49,7 +49,7 @@ impl Inner {
         }
 
         // A fence does not wait for an expired write lease, so its renewal must serve only the write-back.
-        if self.writes.expiry.get(&dir).is_some_and(|until| *until <= now) {
+        if self.writes.expiry.get(&dir).is_some_and(|until| !self.is_unexpired(*until, now)) {
             self.abandon(dir);
         }
     }
@@ -255,7 +255,8 @@ impl VolumeLeases {
         if is_shared {
             // Use the expiry from before the request: a renewal since then may have been for the new lease.
             let now = Instant::now();
-            inner.finish_downgrade(root, dirs, &taken, held_until.is_some_and(|until| now < until), now);
+            let was_held = held_until.is_some_and(|until| inner.is_unexpired(until, now));
+            inner.finish_downgrade(root, dirs, &taken, was_held, now);
         } else {
             tracing::debug!(volume = %self.volume, %root, "could not downgrade a write lease");
             // The downgrade may have been applied. Stop serving, invalidate, then release the lease together with the

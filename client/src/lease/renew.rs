@@ -130,10 +130,11 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
             Err(Failed { error: retry.over("a lease expired before it could be renewed"), ambiguous: true })
         });
         let sent = sent.into_inner();
+        let was_suspended = shared.parts.clock.was_suspended_since(sent);
 
         match answered {
             // The process was stopped. The next reply repeats the recalls, and renews the leases for their uploads.
-            Ok(recalls) if !recalls.lease.is_zero() && sent.elapsed() >= recalls.lease => {
+            Ok(recalls) if was_suspended || !recalls.lease.is_zero() && sent.elapsed() >= recalls.lease => {
                 leases.inner.lock().expire(Instant::now());
                 leases.send_invalidations();
             }

@@ -434,7 +434,8 @@ impl Inner {
 
     /// Whether a write lease has not expired and is not busy with a request at the server.
     pub(super) fn is_held(&self, root: Ino, now: Instant) -> bool {
-        self.writes.expiry.get(&root).is_some_and(|until| now < *until) && !self.writes.busy.contains(&root)
+        self.writes.expiry.get(&root).is_some_and(|until| self.is_unexpired(*until, now))
+            && !self.writes.busy.contains(&root)
     }
 
     /// Whether a mutation may still be queued under a closed lease. That is so for the commit of an already closed

@@ -1,9 +1,11 @@
 //! Unit tests of the lease logic, without a cluster.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_core::ids::{ClientId, Ino, SpaceId, VolumeId};
+use weft_core::limits::LEASE_MS;
 use weft_core::name::Name;
 use weft_core::namespace::inode::{Attr, Kind};
 use weft_core::namespace::op::Op;
@@ -11,13 +13,45 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::time::Timestamp;
 
 use super::Inner;
+use crate::env::{Clock, SystemClock};
 use crate::options::ConnectOptions;
 
 pub(super) const DIR: Ino = Ino(7);
 
 pub(super) fn inner() -> Inner {
+    inner_with(Arc::new(SystemClock))
+}
+
+fn inner_with(clock: Arc<dyn Clock>) -> Inner {
     let options = ConnectOptions { write_leases: true, read_leases: true, ..ConnectOptions::new(["node"]) };
-    Inner::new(&options, Default::default(), VolumeId(1), ClientId(5), SpaceId(1))
+    Inner::new(&options, Default::default(), clock, VolumeId(1), ClientId(5), SpaceId(1))
+}
+
+struct ResumedAt(Instant);
+
+impl Clock for ResumedAt {
+    fn now(&self) -> Timestamp {
+        Timestamp::default()
+    }
+
+    fn was_suspended_since(&self, at: Instant) -> bool {
+        at <= self.0
+    }
+}
+
+#[test]
+fn a_suspend_ends_the_leases_that_were_requested_before_it() {
+    let before = Instant::now();
+    let after = before + Duration::from_secs(2);
+    let mut inner = inner_with(Arc::new(ResumedAt(before + Duration::from_secs(1))));
+
+    for (sent, holds) in [(before, false), (after, true)] {
+        let until = sent + Duration::from_millis(LEASE_MS.into());
+        inner.renew_reads(0, until);
+        inner.writes.expiry.insert(DIR, until);
+        assert_eq!(inner.reads.are_held(after), holds);
+        assert_eq!(inner.is_held(DIR, after), holds);
+    }
 }
 
 #[test]

@@ -37,6 +37,7 @@ use weft_core::refusal::Refusal;
 use weft_core::span::Span;
 
 use crate::client::Shared;
+use crate::env::{Clock, is_unexpired};
 use crate::error::{Error, Result};
 use crate::meta::Failed;
 use crate::retry::Retry;
@@ -274,7 +275,7 @@ impl Shared {
         lock: Lock,
     ) -> Result<Option<LockConflict>> {
         let file = self.locks.of(session, volume, ino)?;
-        let until = session.locks.lock().until;
+        let until = session.locks.lock().valid_until(&*self.parts.clock);
 
         {
             let inner = file.inner.lock();
@@ -332,7 +333,7 @@ impl FileLocks {
             changed.as_mut().enable();
 
             self.session.check()?;
-            let until = self.session.locks.lock().until;
+            let until = self.session.locks.lock().valid_until(&*shared.parts.clock);
             let here = self.inner.lock().try_lock(&lock, Instant::now(), until);
 
             match here {
@@ -665,6 +666,10 @@ impl Drop for GrantGuard<'_> {
 }
 
 impl LockLease {
+    fn valid_until(&self, clock: &dyn Clock) -> Option<Instant> {
+        self.until.filter(|until| is_unexpired(clock, *until, Instant::now()))
+    }
+
     fn extend(&mut self, until: Instant) {
         self.until = self.until.max(Some(until));
     }

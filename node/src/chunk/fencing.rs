@@ -5,6 +5,7 @@
 //! of that epoch before any of them adopted the next. It follows that a listing from a member that has adopted an epoch
 //! includes all chunks acknowledged before that epoch.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,6 +15,7 @@ use weft_core::refusal::Refusal;
 use weft_core::site::fencing::{ChunkOp, LeaseState, may_acknowledge};
 use weft_core::site::{Pg, PgMember};
 
+use crate::env::Clock;
 use crate::map::SharedMap;
 
 /// How long a request waits for this node to receive a cluster map that the sender already has.
@@ -23,31 +25,41 @@ const MAP_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct Fence {
     map: SharedMap,
     replica: ReplicaId,
+    clock: Arc<dyn Clock>,
     lease: Mutex<Lease>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Lease {
     until: Option<Instant>,
+    renewed: Option<Instant>,
     map_version: u64,
 }
 
 impl Fence {
     /// Starts without a lease.
-    pub(crate) fn new(map: SharedMap, replica: ReplicaId) -> Fence {
-        Fence { map, replica, lease: Mutex::default() }
+    pub(crate) fn new(map: SharedMap, replica: ReplicaId, clock: Arc<dyn Clock>) -> Fence {
+        Fence { map, replica, clock, lease: Mutex::default() }
     }
 
     /// Extends the lease to `until`. It is valid only with a map of at least `map_version`.
     pub(crate) fn grant(&self, until: Instant, map_version: u64) {
         let lease = &mut *self.lease.lock();
         lease.until = lease.until.max(Some(until));
+        lease.renewed = Some(Instant::now());
         lease.map_version = lease.map_version.max(map_version);
+    }
+
+    /// A suspend ends the lease.
+    fn lease(&self) -> Lease {
+        let lease = *self.lease.lock();
+        let was_suspended = lease.renewed.is_some_and(|at| self.clock.was_suspended_since(at));
+        if was_suspended { Lease { until: None, ..lease } } else { lease }
     }
 
     /// Time left on the lease.
     pub(crate) fn lease_left(&self) -> Duration {
-        let until = self.lease.lock().until;
+        let until = self.lease().until;
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
     }
 
@@ -62,14 +74,14 @@ impl Fence {
     /// Like `admit`, but does not wait.
     pub(crate) fn check(&self, pg: PgId, epoch: PgEpoch, op: ChunkOp) -> Result<Pg, Refusal> {
         let map = self.map.get();
-        let Lease { until, map_version } = *self.lease.lock();
+        let Lease { until, map_version, .. } = self.lease();
         let held = LeaseState { runs: until.is_some_and(|until| until > Instant::now()), map_version };
         may_acknowledge(&map, self.replica, held, pg, epoch, op).cloned()
     }
 
     /// Whether the local map is current: the lease is valid, and was granted for this map or an older one.
     pub(crate) fn is_current(&self) -> bool {
-        let Lease { until, map_version } = *self.lease.lock();
+        let Lease { until, map_version, .. } = self.lease();
         until.is_some_and(|until| until > Instant::now()) && self.map.get().version >= map_version
     }
 

@@ -166,7 +166,7 @@ impl ChunkServer {
         let recovery = if store.may_have_lost_chunks() { env.dice.roll() } else { 0 };
         let shared = Arc::new(Shared {
             replica: identity.replica(),
-            fence: Fence::new(map.clone(), identity.replica()),
+            fence: Fence::new(map.clone(), identity.replica(), env.clock.clone()),
             map,
             peers,
             store,

@@ -610,7 +610,8 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
             tracing::error!(%error, "failed to apply a trust update");
         }
     }
-    if reply.lease_ms > 0 {
+    let was_suspended = node_state.clock.get().is_some_and(|clock| clock.was_suspended_since(sent));
+    if reply.lease_ms > 0 && !was_suspended {
         let until = sent + Duration::from_millis(u64::from(reply.lease_ms));
         *node_state.lease_until.lock() = Some(until);
         if let Some(chunk) = &node_state.chunk {

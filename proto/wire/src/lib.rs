@@ -17,6 +17,7 @@ pub mod rate;
 pub mod resources;
 pub mod status;
 pub mod storage;
+pub mod suspend;
 pub mod trust;
 
 pub use put::put;

@@ -3,6 +3,7 @@
 use tokio::time::Instant;
 use weft_core::ids::Ino;
 
+use crate::env::is_unexpired;
 use crate::lease::Inner;
 
 impl Inner {
@@ -28,6 +29,11 @@ impl Inner {
         lost == self.reads.lost
     }
 
+    /// Whether a lease that was granted until `until` still holds.
+    pub(in crate::lease) fn is_unexpired(&self, until: Instant, now: Instant) -> bool {
+        is_unexpired(&*self.reads.clock, until, now)
+    }
+
     /// The next time that a lease expires unless it is renewed.
     pub(in crate::lease) fn next_expiry(&self, now: Instant) -> Option<Instant> {
         self.writes.expiry.values().copied().chain(self.reads.until).filter(|until| *until > now).min()
@@ -40,7 +46,7 @@ impl Inner {
             self.abandon_reads();
         }
         for root in self.local.roots() {
-            let is_over = self.writes.expiry.get(&root).is_none_or(|until| *until <= now);
+            let is_over = self.writes.expiry.get(&root).is_none_or(|until| !self.is_unexpired(*until, now));
             if is_over && self.unchanged_since.remove(&root).is_some() {
                 self.to_invalidate.push(root);
             }

@@ -14,6 +14,7 @@ mod prefetch;
 mod ttl;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use tokio::time::Instant;
 use weft_core::ids::{Ino, SpaceId, VolumeId};
@@ -23,6 +24,7 @@ use weft_core::namespace::lease::ReadCache;
 use self::miss::MissKind;
 use self::prefetch::{FileProgress, PrefetchRequest};
 use super::CACHE_BUDGET_BYTES;
+use crate::env::{Clock, is_unexpired};
 use crate::pool::MetadataShare;
 
 /// Capacity of the tables of cache misses and of denials.
@@ -34,6 +36,8 @@ pub(super) struct Reads {
     enabled: bool,
     pub(super) seen: ReadCache,
     memory: MetadataShare,
+    /// It judges the expiry of write leases too.
+    clock: Arc<dyn Clock>,
     /// When all of them expire unless they are renewed.
     until: Option<Instant>,
     /// How many times the group is known to have revoked all of them.
@@ -59,11 +63,18 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    pub(super) fn new(enabled: bool, volume: VolumeId, space: SpaceId, memory: MetadataShare) -> Reads {
+    pub(super) fn new(
+        enabled: bool,
+        volume: VolumeId,
+        space: SpaceId,
+        memory: MetadataShare,
+        clock: Arc<dyn Clock>,
+    ) -> Reads {
         Reads {
             enabled,
             seen: ReadCache::new(volume, space),
             memory,
+            clock,
             until: None,
             lost: 0,
             acquiring: BTreeSet::new(),
@@ -85,7 +96,7 @@ impl Reads {
 
     /// Whether the leases are valid at `at`, by this client's clock.
     pub(super) fn are_held(&self, at: Instant) -> bool {
-        self.until.is_some_and(|until| at < until)
+        self.until.is_some_and(|until| is_unexpired(&*self.clock, until, at))
     }
 
     /// Whether any lease is held or being acquired.

@@ -28,7 +28,7 @@ impl Inner {
             None => (dir, self.reads.until.filter(|_| self.reads.seen.has(dir))),
         };
         let unchanged = self.unchanged_since.get(&lease).is_some_and(|since| *since <= asked);
-        match until {
+        match until.filter(|until| self.is_unexpired(*until, now)) {
             Some(until) if unchanged && !self.is_ending(lease) => until.saturating_duration_since(now).min(MAX_TTL),
             _ => Duration::ZERO,
         }
