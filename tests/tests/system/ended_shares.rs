@@ -302,6 +302,13 @@ fn a_passage_lasts_exactly_as_long_as_its_share() {
     olga.run("weft ls /v/open/own");
     admin.run("weft share /v/open/own --with u:olga --remove");
     olga.fails("weft stat /v/absent", "permission denied");
+
+    // Her own share outlasts her group's share of the whole volume.
+    admin.run("weft mkdir -p /v/a/own; weft share /v --with g:ops; weft share /v/a/own --with u:olga");
+    olga.run("weft ls /v; weft ls /v/a");
+    admin.run("weft share /v --with g:ops --remove");
+    olga.run("weft ls /v/a/own");
+    olga.fails("weft ls /v/a", "permission denied");
 }
 
 #[test]

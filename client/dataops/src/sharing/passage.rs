@@ -7,7 +7,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use weft_client::fs::{Entries, Fs};
 use weft_client::{Attr, Cred, Flags, Ino, Kind};
-use weft_core::access::{Acl, EXECUTE, Object, Who, teams, verdict};
+use weft_core::access::{Acl, EXECUTE, Object, READ, Who, teams, verdict};
 
 use super::grantee::Subject;
 use super::rights::Acls;
@@ -29,17 +29,16 @@ pub(super) async fn open_way(fs: &Fs, shared: &Path, subject: &Subject) -> Resul
     for dir in names.iter().map(|names| names.path.as_path()).chain(shared.ancestors().skip(1)) {
         let node = Node { path: dir.into(), inode: fs.locate_fenced(dir).await? };
         let attr = &node.inode.found;
-        let acl = Acls::of(attr).access;
-        let mut has_passage = acl.effective(*who) == Some(EXECUTE);
+        let mut has_passage = Acls::of(attr).access.effective(*who) == Some(EXECUTE);
 
-        // A group's passage is closed with that group's share.
-        let lasting = subject.gids.iter().copied().filter(|gid| acl.effective(Who::Group(*gid)) != Some(EXECUTE));
-        if !has_passage && !may_pass(*who, lasting.collect(), attr) {
+        // A user's share must outlast those of the user's groups, and the membership in them.
+        let lasting: &[u32] = if matches!(who, Who::User(_)) { &[] } else { &subject.gids };
+        if !has_passage && !may(*who, lasting, attr, EXECUTE) {
             has_passage = Box::pin(open(fs, &node, shared, *who)).await?;
             let dir = dir.display();
-            if has_passage {
+            if has_passage && !may(*who, &subject.gids, attr, READ | EXECUTE) {
                 warnings.push(format!("{name} cannot list {dir}, but now reaches the entries that admit it by name"));
-            } else if !may_pass(*who, subject.gids.clone(), attr) {
+            } else if !may(*who, &subject.gids, attr, EXECUTE) {
                 warnings.push(format!("{name} cannot reach it through {dir}: `weft share {dir} --with {name}`"));
             }
         }
@@ -50,7 +49,7 @@ pub(super) async fn open_way(fs: &Fs, shared: &Path, subject: &Subject) -> Resul
                 set(fs, &below, *who, Some(EXECUTE)).await?;
             }
         } else if shared.starts_with(dir)
-            && may_pass(*who, subject.gids.clone(), attr)
+            && may(*who, &subject.gids, attr, EXECUTE)
             && !is_private_repository(fs, &node).await?
         {
             passable.push(node);
@@ -59,10 +58,11 @@ pub(super) async fn open_way(fs: &Fs, shared: &Path, subject: &Subject) -> Resul
     Ok(warnings)
 }
 
-fn may_pass(who: Who, gids: Vec<u32>, dir: &Attr) -> bool {
+fn may(who: Who, gids: &[u32], dir: &Attr, rights: u8) -> bool {
     // No inode has the id `u32::MAX`.
     let uid = if let Who::User(uid) = who { uid } else { u32::MAX };
-    verdict(&Cred { uid, gid: u32::MAX, gids, ..Cred::default() }, Object::from(dir), EXECUTE).is_allowed()
+    let cred = Cred { uid, gid: u32::MAX, gids: gids.to_vec(), ..Cred::default() };
+    verdict(&cred, Object::from(dir), rights).is_allowed()
 }
 
 /// Opens one, unless the caller may not, or it would expose other entries than the way to `shared`.
