@@ -8,8 +8,8 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::process::Command;
 
-use super::lock::{self, PYTHON_VERSION, Tool};
-use super::{run, start_error, state};
+use super::lock::{self, PYPROJECT, PYTHON_VERSION, Tool};
+use super::{run, stale, start_error, state};
 use crate::cache;
 use crate::error::{At, Error, Result};
 use crate::release::{Details, Releases, Source};
@@ -63,7 +63,11 @@ pub(super) async fn build(
     let builder = Builder { dir, source: &source, file, is_private };
     match lock::tool(file, &text) {
         Some(Tool::Conda) => return builder.conda(&text).await,
-        Some(Tool::UvProject) => run(builder.uv(python).args(["sync", "--frozen", "--no-install-workspace"])).await?,
+        Some(Tool::UvProject) => {
+            let project = copy.read_text(envs.fs(), PYPROJECT).await?;
+            stale::check(&format!("the {file} of {release}"), &project, &text)?;
+            run(builder.uv(python).args(["sync", "--frozen", "--no-install-workspace"])).await?;
+        }
         Some(Tool::Pip) | None => builder.pip(python).await?,
     }
     Ok(BTreeMap::new())

@@ -3,6 +3,7 @@
 mod build;
 mod lock;
 mod record;
+mod stale;
 mod state;
 
 use std::collections::BTreeMap;

@@ -8,6 +8,7 @@ use tokio::process::Command;
 use weft_client::fs::Fs;
 
 use super::lock::{self, Local, PYPROJECT, PYTHON_VERSION, Tool};
+use super::stale;
 use crate::error::{Error, Result};
 use crate::path::split;
 use crate::release::listing::{Listing, Scope};
@@ -36,8 +37,13 @@ pub(crate) async fn record(
 
     let text = listing.root.read_text(fs, &file).await?;
     let tool = lock::tool(&file, &text);
-    if tool == Some(Tool::UvProject) && !listing.include(fs, PYPROJECT).await? {
-        return Err(Error::Invalid(format!("{} needs the {PYPROJECT} beside it", listing.root.shown(&file))));
+    if tool == Some(Tool::UvProject) {
+        let shown = listing.root.shown(&file);
+        if !listing.include(fs, PYPROJECT).await? {
+            return Err(Error::Invalid(format!("{shown} needs the {PYPROJECT} beside it")));
+        }
+        let project = listing.root.read_text(fs, PYPROJECT).await?;
+        stale::check(&shown, &project, &text)?;
     }
     let mut warnings = include_locals(fs, listing, &file).await?;
 

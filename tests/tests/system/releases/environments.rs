@@ -37,6 +37,7 @@ fn each_kind_of_lock_file_is_built_once_and_runs_a_command() {
         "uv failed",
     );
     shell.fails("weft env publish wheel /envs/e; weft env run /envs/e -- true", "no uv.lock");
+    shell.fails("sed -i 's/greeting/greeting>=2/' pyproject.toml; weft env publish uv.lock /envs/e", "out of date");
 }
 
 #[test]
