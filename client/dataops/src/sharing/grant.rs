@@ -69,6 +69,11 @@ impl Grant {
             if attr.kind == Kind::Symlink || is_registry {
                 continue;
             }
+            // The gateways have closed it, because it holds offsets in topics that the grantees may be denied.
+            if is_kafka_state(&node) && node.path.ends_with("groups") && attr.mode & 0o077 == 0 {
+                walk.skip(&node);
+                continue;
+            }
             if self.changes_behind_mask(&node) {
                 left_out.add(format!("{}: its owner has made it private", node.shown()));
                 walk.note(node.store(fs, &|seen: &Attr| self.masked_acls(&node, seen)).await)?;
@@ -107,7 +112,7 @@ impl Grant {
 
     /// A writer of the Kafka gateways' state could announce a gateway of its own, and collect its colleagues' keys.
     fn access_at(&self, node: &Node) -> Access {
-        if node.path.iter().any(|name| name == ".@kafka" || name == ".kafka") { Access::Read } else { self.access }
+        if is_kafka_state(node) { Access::Read } else { self.access }
     }
 
     fn acls(&self, node: &Node, attr: &Attr) -> Acls {
@@ -220,4 +225,8 @@ impl Grant {
         }
         Ok(found)
     }
+}
+
+fn is_kafka_state(node: &Node) -> bool {
+    node.path.iter().any(|name| name == ".@kafka" || name == ".kafka")
 }

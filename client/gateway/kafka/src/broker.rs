@@ -14,7 +14,7 @@ use weft_client::{File, Identities, Ino, VolumeId};
 
 use crate::dir::Dir;
 use crate::error::{Error, Result};
-use crate::group::{Coordinator, GROUPS};
+use crate::group::{Coordinator, Stored};
 use crate::membership::{GATEWAYS, Member, Members};
 use crate::metrics::METRICS;
 use crate::partition::{Partition, Supervisor};
@@ -90,7 +90,7 @@ impl Broker {
         // After a rollback, the next request about members or offsets fails, and so ends the term.
         state.volume = state.volume.fenced();
         let gateways = state.make_child(GATEWAYS, 0o755).await?;
-        let groups = Coordinator::new(state.make_child(GROUPS, 0o755).await?).await?;
+        let groups = Coordinator::new(Stored::directory(&state).await?).await?;
         let alive = own.join(&gateways).await?;
 
         // The owner of these could announce a gateway of its own, and collect the users' keys.
@@ -306,7 +306,7 @@ impl Broker {
         }
 
         let mut lags = BTreeMap::new();
-        for group in status::groups_among(&self.topics, &|name| self.coordinates(name)).await? {
+        for group in status::groups_among(&self.topics, &self.topics.fs, &|name| self.coordinates(name)).await? {
             for position in &group.offsets {
                 *lags.entry((self.label(&group.group).into(), self.label(&position.topic).into())).or_default() +=
                     position.lag;

@@ -8,7 +8,7 @@ use weft_client::{Expect, Ino, VolumeId};
 use crate::Code;
 use crate::dir::Dir;
 use crate::error::{Error, Result, found};
-use crate::group::{GROUPS, Stored, file_name};
+use crate::group::{Stored, file_name};
 use crate::topic::{Topics, shown};
 
 const STATE: &str = ".@kafka";
@@ -102,8 +102,8 @@ impl Topics {
         }
         state.volume.access(&state.cred, state.ino(), weft_core::access::WRITE).await?;
 
-        let from = local.make_child(GROUPS, 0o755).await?;
-        let to = state.make_child(GROUPS, 0o755).await?;
+        let from = Stored::directory(&local).await?;
+        let to = Stored::directory(&state).await?;
         for group in Stored::names(&from).await? {
             let Some((_, own)) = Stored::read(&from, &group).await? else { continue };
             let (revision, theirs) = Stored::read(&to, &group).await?.unzip();

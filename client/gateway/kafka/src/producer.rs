@@ -3,8 +3,8 @@
 //! A live gateway does not give up its lock, so batches go to it if there is one. Otherwise the producer takes the lock for
 //! each batch itself.
 
-mod key;
-mod link;
+pub(crate) mod key;
+pub(crate) mod link;
 mod partitioner;
 mod resume;
 mod sequences;

@@ -1,14 +1,15 @@
-//! The state of topics and groups, read from their files. It needs no gateway.
+//! The state of topics and groups, read from their files.
 
 use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
+use weft_client::fs::Fs;
 
 use crate::Code;
 use crate::dir::Dir;
 use crate::error::{Result, found};
-use crate::group::{GROUPS, Stored, home};
+use crate::group::{GROUPS, Stored, ask_gateways, home};
 use crate::log::History;
 use crate::topic::{CONCURRENCY, Topic, Topics};
 
@@ -77,6 +78,23 @@ pub struct Position {
     pub lag: i64,
 }
 
+/// A group, as its file or its coordinator describes it.
+pub(crate) struct Summary {
+    pub(crate) name: String,
+    pub(crate) state: String,
+    pub(crate) members: usize,
+    pub(crate) offsets: Vec<TopicOffsets>,
+}
+
+#[derive(Default)]
+pub(crate) struct TopicOffsets {
+    pub(crate) name: String,
+    /// `None` if a coordinator has checked that they are those of the present topic.
+    pub(crate) id: Option<u32>,
+    /// By partition.
+    pub(crate) committed: BTreeMap<i32, i64>,
+}
+
 /// Reads the ends of a topic's partitions.
 pub async fn topic(topic: &Topic) -> Result<TopicStatus> {
     let (partitions, records): (Vec<_>, Vec<_>) = partitions(topic, topic.was_compacted).await?.into_iter().unzip();
@@ -122,32 +140,40 @@ pub(crate) async fn segment_sizes(topic: &Topic, partition: i32) -> Result<Vec<u
     Ok(entries.filter(|(name, _)| name.ends_with(".log")).filter_map(|(_, attr)| Some(attr?.size)).collect())
 }
 
-/// The groups whose topics the user can read.
+/// The groups whose topics the user can read. A user to whom their files are closed needs a running gateway.
 pub async fn groups(topics: &Topics) -> Result<Vec<GroupStatus>> {
-    groups_among(topics, &|_| true).await
+    groups_through(topics, &topics.fs).await
+}
+
+/// [`groups`] for a gateway, which reads the groups' files as itself, and the topics as their user.
+pub async fn groups_through(topics: &Topics, gateway: &Fs) -> Result<Vec<GroupStatus>> {
+    groups_among(topics, gateway, &|_| true).await
 }
 
 pub(crate) async fn groups_among(
     topics: &Topics,
+    reader: &Fs,
     is_wanted: &(dyn Fn(&str) -> bool + Sync),
 ) -> Result<Vec<GroupStatus>> {
-    let path = format!("{}/{GROUPS}", topics.state_path().await?);
-    let Some(dir) = found(Dir::open(&topics.fs, &path).await)? else { return Ok(Vec::new()) };
+    let path = topics.state_path().await?;
+    let Some(state) = found(Dir::open(&topics.fs, &path).await)? else { return Ok(Vec::new()) };
+    state.volume.access(&state.cred, state.ino(), weft_core::access::EXECUTE).await?;
+
+    let summaries = match read_groups(reader, &path, is_wanted).await {
+        Err(error) if error.code() == Code::TopicAuthorizationFailed => ask_gateways(topics, &state).await?,
+        read => read?,
+    };
 
     let mut groups = Vec::new();
     let mut known = BTreeMap::new();
-    'groups: for name in Stored::names(&dir).await?.into_iter().filter(|name| is_wanted(name)) {
-        let Some((_, mut stored)) = Stored::read(&dir, &name).await? else { continue };
-        stored.settle_in(&home(&dir));
-        let Stored { group, offsets, .. } = stored;
-
+    'groups: for Summary { name, state, members, offsets } in summaries {
         let mut positions = Vec::new();
-        for (name, (id, committed)) in offsets {
+        for TopicOffsets { name, id, committed } in offsets {
             if !known.contains_key(&name) {
                 known.insert(name.clone(), with_id(topics, &name).await);
             }
             let partitions = match &known[&name] {
-                Ok((current, partitions)) if *current == id => partitions,
+                Ok((current, partitions)) if id.is_none_or(|id| id == *current) => partitions,
                 Err(error) if error.code() == Code::TopicAuthorizationFailed => continue 'groups,
                 Err(error) if error.code() != Code::UnknownTopicOrPartition => return Err(error.clone()),
                 _ => continue,
@@ -155,15 +181,35 @@ pub(crate) async fn groups_among(
 
             for (status, history) in partitions {
                 let PartitionStatus { partition, start_offset, end_offset, .. } = *status;
-                let Some(committed) = committed.get(&partition).map(|committed| committed.0) else { continue };
+                let Some(committed) = committed.get(&partition).copied() else { continue };
                 let lag = history.used_among(committed.clamp(start_offset, end_offset)..end_offset);
                 positions.push(Position { topic: name.clone(), partition, committed, lag });
             }
         }
 
-        let state = format!("{:?}", group.phase);
         let lag = positions.iter().map(|position| position.lag).sum();
-        groups.push(GroupStatus { group: name, state, members: group.members.len(), lag, offsets: positions });
+        groups.push(GroupStatus { group: name, state, members, lag, offsets: positions });
+    }
+    Ok(groups)
+}
+
+async fn read_groups(fs: &Fs, state_path: &str, is_wanted: &(dyn Fn(&str) -> bool + Sync)) -> Result<Vec<Summary>> {
+    let path = format!("{state_path}/{GROUPS}");
+    let Some(dir) = found(Dir::open(fs, &path).await)? else { return Ok(Vec::new()) };
+
+    let mut groups = Vec::new();
+    for name in Stored::names(&dir).await?.into_iter().filter(|name| is_wanted(name)) {
+        let Some((_, mut stored)) = Stored::read(&dir, &name).await? else { continue };
+        stored.settle_in(&home(&dir));
+
+        let mut offsets = Vec::new();
+        for (name, (id, partitions)) in stored.offsets {
+            let committed = partitions.into_iter().map(|(partition, committed)| (partition, committed.0)).collect();
+            offsets.push(TopicOffsets { name, id: Some(id), committed });
+        }
+
+        let state = format!("{:?}", stored.group.phase);
+        groups.push(Summary { name, state, members: stored.group.members.len(), offsets });
     }
     Ok(groups)
 }

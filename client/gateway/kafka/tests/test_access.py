@@ -72,6 +72,35 @@ def test_rights_are_those_of_the_directory(gateway, name):
     assert error_of(client.delete_topics([name])) is None
 
 
+def test_only_the_readers_of_a_topic_see_its_groups(home: Path, name: str) -> None:
+    streams = ("--streams", f"/{name}")
+    groups = f"/{name}/.@kafka/groups"
+    weft("user", "add", "eve", "--out", home / "eve")
+    eve = ("--credential", home / "eve")
+    weft("mkdir", f"/{name}")
+    weft("mkdir", "-m", "700", f"/{name}/closed")
+    for topic in ("open", "closed"):
+        weft("stream", "create", topic, *streams)
+        weft("stream", "produce", topic, *streams, input="a\nb\nc\n")
+    # As an earlier release left it.
+    weft("mkdir", "-p", groups)
+
+    with Gateway(*streams) as gateway:
+        gateway.config |= {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
+        for topic in ("open", "closed"):
+            consumer = Consumer(login(gateway) | {"group.id": topic})
+            consumer.commit(offsets=[TopicPartition(topic, 0, 1)], asynchronous=False)
+            consumer.close()
+
+        closed, shared = weft_json("stream", "groups", *streams)
+        assert (closed["lag"], shared["lag"]) == (2, 2)
+        assert weft_json(*eve, "stream", "groups", *streams) == [shared]
+
+    weft("share", f"/{name}", "--with", "u:eve")
+    with pytest.raises(subprocess.CalledProcessError):
+        weft(*eve, "cat", f"{groups}/closed.json")
+
+
 def test_a_key_is_needed_and_can_be_revoked(gateway, home, topic):
     config = login(gateway)
     refused(config | {"sasl.password": "wrong"})

@@ -53,6 +53,14 @@ fn groups(all: &[GroupStatus], topic: Option<&str>) -> Markup {
     }
 }
 
+/// The topics are shown even if the groups cannot be.
+async fn visible_groups(app: &App, topics: &Topics, topic: Option<&str>) -> Markup {
+    match status::groups_through(topics, &app.own).await {
+        Ok(all) => groups(&all, topic),
+        Err(error) => html! { h2 { "Consumer groups" } p.muted { "They cannot be listed: " (error.to_string()) } },
+    }
+}
+
 pub(crate) async fn list(State(app): State<App>, Extension(fs): Extension<Fs>, Query(paging): Query<Paging>) -> Result {
     let topics = Topics::new(fs, &app.options.streams);
     let all = topics.list().await?;
@@ -79,7 +87,7 @@ pub(crate) async fn list(State(app): State<App>, Extension(fs): Extension<Fs>, Q
         } }
     };
 
-    let groups = groups(&status::groups(&topics).await?, None);
+    let groups = visible_groups(&app, &topics, None).await;
     let body = html! {
         (table(&["Topic", "Partitions", "Records", "Size", "Rate"], rows)) (paging.links(all.len(), None)) (groups)
     };
@@ -130,7 +138,7 @@ pub(crate) async fn show(State(app): State<App>, Extension(fs): Extension<Fs>, P
     records.sort_by_key(|(time_ms, _)| *time_ms);
 
     let status = status::topic(&topic).await?;
-    let groups = groups(&status::groups(&topics).await?, Some(&name));
+    let groups = visible_groups(&app, &topics, Some(&name)).await;
 
     let rows = html! {
         @for (time_ms, [partition, offset, key, value]) in records.iter().rev().take(LATEST) {

@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use weft_client::Revision;
+use weft_client::{Revision, SetAttr};
 use weft_core::limits::MAX_NAME;
 
 use super::state::Group;
@@ -41,6 +41,21 @@ pub(crate) struct Committed(pub(crate) i64, pub(crate) String);
 pub(crate) struct Blob(pub(crate) Bytes);
 
 impl Stored {
+    /// Opens the directory of the groups, and creates it if necessary. Where there are users it is closed to them,
+    /// because a file holds the offsets of any topics, and no mode can follow the rights to all of those.
+    pub(crate) async fn directory(state: &Dir) -> Result<Dir> {
+        if !state.volume.client().is_authenticated() {
+            return state.make_child(GROUPS, 0o755).await;
+        }
+
+        let dir = state.make_child(GROUPS, 0o700).await?;
+        if dir.attr.mode & 0o077 != 0 {
+            let closed = SetAttr { mode: Some(dir.attr.mode & !0o077), ..SetAttr::default() };
+            dir.volume.setattr(&dir.cred, dir.ino(), closed).await?;
+        }
+        Ok(dir)
+    }
+
     pub(crate) async fn read(dir: &Dir, group: &str) -> Result<Option<(Revision, Stored)>> {
         let name = file_name(group)?;
         let Some((revision, json)) = dir.read(&name).await? else { return Ok(None) };

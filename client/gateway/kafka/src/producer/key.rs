@@ -10,9 +10,9 @@ use crate::error::{Error, Result};
 /// Covers the rounding to seconds, and the differences between the clocks of nodes.
 const EXPIRY_MARGIN_S: i64 = 5;
 
-pub(super) struct TemporaryKey {
-    pub(super) id: String,
-    pub(super) secret: String,
+pub(crate) struct TemporaryKey {
+    pub(crate) id: String,
+    pub(crate) secret: String,
     /// When it was asked for, by this machine's clock, which may differ from the cluster's.
     asked_s: i64,
     /// Only the key of a person who has signed in expires, with that sign-in.
@@ -20,7 +20,7 @@ pub(super) struct TemporaryKey {
 }
 
 impl TemporaryKey {
-    pub(super) async fn create(fs: &Fs) -> Result<TemporaryKey> {
+    pub(crate) async fn create(fs: &Fs) -> Result<TemporaryKey> {
         let asked_s = SystemClock.now().secs;
         let (details, secret) = fs.client().create_access_key_with(fs.cred(), KeyOptions::default()).await?;
 
@@ -28,7 +28,7 @@ impl TemporaryKey {
         Ok(TemporaryKey { id: details.key.id, secret, asked_s, lifetime_s })
     }
 
-    pub(super) async fn revoke(&self, fs: &Fs) -> Result<()> {
+    pub(crate) async fn revoke(&self, fs: &Fs) -> Result<()> {
         match fs.client().revoke_access_key(&self.id).await {
             Ok(_) => Ok(()),
             Err(error) if error.refusal() == Some(&Refusal::NoEntry) => Ok(()),
@@ -40,13 +40,13 @@ impl TemporaryKey {
 
     /// Whether a new key is the remedy for a refused login. It must not undo a revocation, and a gateway that refuses
     /// the user would refuse it too.
-    pub(super) fn needs_renewal(&self, refusal: Code, now_s: i64) -> bool {
+    pub(crate) fn needs_renewal(&self, refusal: Code, now_s: i64) -> bool {
         let age_s = now_s - self.asked_s;
         refusal == Code::SaslAuthenticationFailed
             && self.lifetime_s.is_some_and(|lifetime_s| age_s + EXPIRY_MARGIN_S >= lifetime_s)
     }
 
-    pub(super) fn refused(&self, refusal: Code) -> Error {
+    pub(crate) fn refused(&self, refusal: Code) -> Error {
         let causes = "it was revoked, or the gateway may not act for its user";
         Error::new(refusal, format!("the gateway refused the temporary access key {}: {causes}", self.id))
     }

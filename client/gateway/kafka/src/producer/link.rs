@@ -1,4 +1,4 @@
-//! The client side of the three requests that a producer needs.
+//! The client side of a connection to a gateway, with the three requests that a producer needs.
 
 use std::io;
 use std::sync::Arc;
@@ -19,16 +19,17 @@ use crate::batch::Batch;
 use crate::connection::read_frame;
 use crate::membership::Member;
 
-const MAX_RESPONSE_BYTES: usize = 64 << 10;
+/// A group's description holds its subscriptions and assignments.
+const MAX_RESPONSE_BYTES: usize = 32 << 20;
 
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> Stream for T {}
 
 /// A connection to a gateway. The inner result of a call is the gateway's answer.
-pub(super) struct Link(Box<dyn Stream>);
+pub(crate) struct Link(Box<dyn Stream>);
 
 impl Link {
-    pub(super) async fn connect(gateway: &Member) -> io::Result<Link> {
+    pub(crate) async fn connect(gateway: &Member) -> io::Result<Link> {
         let stream = TcpStream::connect((gateway.host.as_str(), gateway.port)).await?;
         stream.set_nodelay(true)?;
         let Some(certificate) = &gateway.certificate else { return Ok(Link(Box::new(stream))) };
@@ -44,14 +45,14 @@ impl Link {
         Ok(Link(Box::new(connector.connect(name, stream).await?)))
     }
 
-    pub(super) async fn log_in(&mut self, key: &str, secret: &str) -> io::Result<Result<(), Code>> {
+    pub(crate) async fn log_in(&mut self, key: &str, secret: &str) -> io::Result<Result<(), Code>> {
         self.call(ApiKey::SaslHandshake, 1, b"\0\x05PLAIN").await?;
         let token = format!("\0{key}\0{secret}");
         let body = [&(token.len() as u32).to_be_bytes(), token.as_bytes()].concat();
         Ok(outcome(self.call(ApiKey::SaslAuthenticate, 0, &body).await?.try_get_i16()?))
     }
 
-    pub(super) async fn produce(
+    pub(crate) async fn produce(
         &mut self,
         topic: &str,
         partition: i32,
@@ -70,7 +71,7 @@ impl Link {
         Ok(outcome(result.try_get_i16()?).and(Ok(result.try_get_i64()?)))
     }
 
-    async fn call(&mut self, key: ApiKey, version: i16, body: &[u8]) -> io::Result<Bytes> {
+    pub(crate) async fn call(&mut self, key: ApiKey, version: i16, body: &[u8]) -> io::Result<Bytes> {
         let header = [&(key as i16).to_be_bytes()[..], &version.to_be_bytes(), b"\0\0\0\0\0\x04weft"].concat();
         self.0.write_all(&[&((header.len() + body.len()) as u32).to_be_bytes(), &header[..], body].concat()).await?;
         self.0.flush().await?;
@@ -81,7 +82,7 @@ impl Link {
     }
 }
 
-fn outcome(code: i16) -> Result<(), Code> {
+pub(crate) fn outcome(code: i16) -> Result<(), Code> {
     Code::try_from_code(code).map_or(Ok(()), Err)
 }
 
