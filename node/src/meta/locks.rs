@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use weft_core::broken::{self, Variant};
 use weft_core::entry::{Command, Entry};
 use weft_core::ids::ClientId;
-use weft_core::namespace::lock::{self, Lock, LockConflict, LockRequest, LockSet};
+use weft_core::namespace::lock::{self, Lock, LockConflict, LockKind, LockRequest, LockSet};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
@@ -53,6 +53,12 @@ impl LockQueue {
             file(wait) == at && wait.lock.collides(lock) && (wait.client, wait.lock.owner) != (holder, lock.owner)
         };
         self.waiting.values().filter(is_blocked).map(|wait| wait.client).collect()
+    }
+
+    /// The waiters for byte-range locks, with their tickets.
+    pub(super) fn range_waiters(&self) -> Vec<(u64, LockRequest)> {
+        let waiting = self.waiting.iter().map(|(ticket, wait)| (*ticket, *wait));
+        waiting.filter(|(_, wait)| wait.lock.kind == LockKind::Range).collect()
     }
 
     fn enter(&mut self, wait: LockRequest) -> u64 {
@@ -288,7 +294,6 @@ impl Group {
 #[cfg(test)]
 mod tests {
     use weft_core::ids::{Ino, VolumeId};
-    use weft_core::namespace::lock::LockKind;
     use weft_core::span::Span;
 
     use super::*;

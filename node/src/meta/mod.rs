@@ -18,6 +18,7 @@ mod advance;
 mod claims;
 pub(crate) mod compact;
 pub(crate) mod copier;
+mod deadlocks;
 mod disk_space;
 mod fence;
 pub mod force_recovery;

@@ -34,6 +34,7 @@ use weft_proto::pb::meta_server::{Meta, MetaServer};
 use weft_proto::trust::{Peer, Who};
 use weft_proto::{pb, status};
 
+use super::deadlocks::DeadlockDetector;
 use super::disk_space;
 use super::group::Group;
 use super::groups::Groups;
@@ -74,6 +75,7 @@ pub struct MetaService {
     enforcer: Option<Arc<Enforcer>>,
     /// Likewise.
     storage: Option<Arc<Storage>>,
+    deadlocks: Arc<DeadlockDetector>,
 }
 
 /// The state needed to authorise users.
@@ -88,7 +90,7 @@ struct Guard {
 impl MetaService {
     /// Serves all groups of a node.
     pub fn new(groups: Arc<Groups>) -> MetaService {
-        MetaService { groups, guard: None, enforcer: None, storage: None }
+        MetaService { groups, guard: None, enforcer: None, storage: None, deadlocks: Arc::default() }
     }
 
     /// Enables authorisation in a cluster with TLS: users see only their tenant's volumes, and get capabilities for
@@ -435,7 +437,11 @@ impl MetaService {
             };
             let until = Instant::now() + POLL_TIMEOUT.min(limit(&parsed.envelope) / 2);
             let wait = LockRequest { volume, ino: *ino, client, lock: *lock };
-            let found = group.until_free(wait, reserves, until).await?;
+            let found = tokio::select! {
+                biased;
+                found = group.until_free(wait, reserves, until) => found?,
+                () = Box::pin(self.deadlocks.chosen_as_victim(&self.groups, wait)) => return Err(Refusal::Deadlock),
+            };
             return Ok(convert::query_reply(&Answer::Obstacle(found)));
         }
         let _turn = OptionFuture::from(request.as_ref().map(|request| request.turn())).await.transpose()?;

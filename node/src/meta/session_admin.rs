@@ -25,6 +25,7 @@ use weft_proto::pb::{self, InodeHoldKind};
 use weft_proto::trust::{Peer, Who};
 
 use super::claims::ClaimScope;
+use super::deadlocks;
 use super::group::Group;
 use super::groups::Groups;
 use super::service::{admitted, answer};
@@ -106,6 +107,12 @@ impl Sessions for SessionService {
         let this = self.clone();
         let work = |who, wire| shield(async move { this.evict_session(who, wire).await });
         answer(admitted(request, |wire| &mut wire.envelope, work).await)
+    }
+
+    async fn lock_waits(&self, request: Request<pb::LockWaitsRequest>) -> Result<Response<pb::LockWaitsReply>, Status> {
+        let reply = parse_envelope(request.into_inner().envelope)
+            .map(|_| pb::LockWaitsReply { waits: deadlocks::local_waits(&self.groups) });
+        answer(reply)
     }
 }
 

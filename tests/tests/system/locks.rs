@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use weft_tests::{Cluster, Mount, ends, number, run, say, signal, wait_for};
 
-/// Locks a byte, reports it, and waits for input. Then locks a second byte, if one is given, or exits.
+/// Locks a byte, reports it, and waits for input. Then locks a second byte, if one is given, or exits. A second file may
+/// be given for that byte.
 const LOCKER: &str = "
 import errno, fcntl, sys
 file = open(sys.argv[1], 'r+')
@@ -16,8 +17,9 @@ fcntl.lockf(file, fcntl.LOCK_EX, 1, int(sys.argv[2]))
 print('has', flush=True)
 sys.stdin.readline()
 if len(sys.argv) > 3:
+    second = open(sys.argv[4], 'r+') if len(sys.argv) > 4 else file
     try:
-        fcntl.lockf(file, fcntl.LOCK_EX, 1, int(sys.argv[3]))
+        fcntl.lockf(second, fcntl.LOCK_EX, 1, int(sys.argv[3]))
         print('got', flush=True)
     except OSError as error:
         # That number has two names.
@@ -97,6 +99,14 @@ except BlockingIOError:
     status.code() == Some(7)
 }
 
+fn break_deadlock(mut lockers: [Locker; 2]) {
+    lockers.iter_mut().for_each(Locker::go_on);
+    let mut received: Vec<String> = lockers.iter_mut().map(Locker::says).collect();
+    received.sort();
+    assert_eq!(received, ["EDEADLK", "got"]);
+    lockers.iter_mut().for_each(|locker| assert!(ends(&mut locker.child)));
+}
+
 fn text(path: &Path) -> &str {
     path.to_str().expect("a UTF-8 path")
 }
@@ -120,12 +130,17 @@ fn locks_survive_node_failures_and_are_released_with_their_mount() {
     }
 
     // A deadlock across two mounts: one process gets EDEADLK, and the other proceeds.
-    let mut lockers = [Locker::start(&here, &["1", "2"]), Locker::start(&there, &["2", "1"])];
-    lockers.iter_mut().for_each(Locker::go_on);
-    let mut received: Vec<String> = lockers.iter_mut().map(Locker::says).collect();
-    received.sort();
-    assert_eq!(received, ["EDEADLK", "got"]);
-    lockers.iter_mut().for_each(|locker| assert!(ends(&mut locker.child)));
+    break_deadlock([Locker::start(&here, &["1", "2"]), Locker::start(&there, &["2", "1"])]);
+
+    // The same across two metadata groups.
+    cluster.weft(&["volume", "create", "apart", "--own-group"]);
+    let apart_here = a.path.join("apart/file");
+    let apart_there = b.path.join("apart/file");
+    fs::write(&apart_here, b"x").expect("write");
+    break_deadlock([
+        Locker::start(&here, &["1", "1", text(&apart_here)]),
+        Locker::start(&apart_there, &["1", "1", text(&there)]),
+    ]);
 
     a.child().expect("a process").kill().expect("kill the mount");
     a.forget();
