@@ -331,6 +331,9 @@ impl Client {
         let root = self.volume(site::ROOT_VOLUME).await?;
         match root.lookup(&Cred::root(), Ino::ROOT, entry.clone()).await {
             Ok(Found::Junction(leads)) if leads == slot => {
+                // The reply about its clones has shown whether the volume is guarded.
+                let is_guarded = self.shared.servers.is_guarded(slot.space);
+                Box::pin(root.update_tombstone(&entry, is_guarded)).await?;
                 root.remove_junction(&Cred::root(), Ino::ROOT, entry.clone()).await?;
                 Ok(Some((root, entry)))
             }

@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use weft_core::entry::Cred;
 use weft_core::ids::{Ino, VolumeId};
-use weft_core::name::Name;
+use weft_core::limits::MAX_XATTR_NAME;
+use weft_core::name::{Name, XattrName};
 use weft_core::namespace::inode::{Attr, SlotRef};
+use weft_core::namespace::op::XattrMode;
 use weft_core::namespace::query::Found;
 use weft_core::refusal::Refusal;
 use weft_core::site;
@@ -19,6 +22,12 @@ use crate::error::{Error, Result};
 use crate::releases::HeldReleases;
 use crate::servers::Deletion;
 use crate::volume::Volume;
+
+/// The attribute `PREFIX.NAME` of `/` is the tombstone of a guarded volume that was deleted from `/NAME`. Its value is
+/// the version of the cluster map at that time. In this namespace only the superuser writes, and every user reads.
+const TOMBSTONE_PREFIX: &[u8] = b"security.weft.deleted.";
+/// This many of the longest names fit into a directory's list of attributes.
+const MAX_TOMBSTONES: usize = 200;
 
 /// The deleted volumes that a cluster keeps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -168,20 +177,31 @@ impl Volume {
     /// [`Volume::mkdir`] for a parent directory that the user has not asked for.
     ///
     /// # Errors
-    /// Also ENOENT if the name has led this client to a volume that can still come back. A directory in its place would
-    /// take the client's files outside the volume's policies and quota, and block the junction.
+    /// Also ENOENT if a guarded volume was deleted from that name, or the name has led this client to a volume that can
+    /// still come back. A directory in its place would take the client's files outside the volume's policies and quota,
+    /// and block the junction.
     pub async fn mkdir_implicit(&self, cred: &Cred, parent: Ino, name: Name, mode: u16) -> Result<Attr> {
         Box::pin(self.check_no_former_junction(cred, parent, &name)).await?;
         self.mkdir(cred, parent, name, mode).await
     }
 
     async fn check_no_former_junction(&self, cred: &Cred, dir: Ino, name: &Name) -> Result<()> {
-        let slot = self.used_junctions(dir).and_then(|used| used.by_name().lock().get(name).copied());
-        let Some(slot) = slot else { return Ok(()) };
+        let Some(used) = self.used_junctions(dir) else { return Ok(()) };
         match self.lookup(cred, dir, name.clone()).await {
             Err(Error::Refused(Refusal::NoEntry)) => {}
             found => return found.map(drop),
         }
+
+        if self.tombstone_version(cred, tombstone(name)?).await?.is_some() {
+            let what = format!(
+                "{name}, which was at this path and guarded, is deleted: run `weft volume undelete`, create it again, \
+                 or `weft mkdir` the path, which no policy governs then"
+            );
+            return Err(Refusal::NoVolume { what }.into());
+        }
+
+        let slot = used.by_name().lock().get(name).copied();
+        let Some(slot) = slot else { return Ok(()) };
 
         // A live volume counts too, because a deletion removes the junction first.
         let map = self.client.refresh_map().await?;
@@ -197,8 +217,72 @@ impl Volume {
         Err(Refusal::NoVolume { what }.into())
     }
 
+    /// Records whether the volume that is being deleted from `/NAME` is guarded. `self` is the root volume.
+    pub(crate) async fn update_tombstone(&self, name: &Name, is_guarded: bool) -> Result<()> {
+        let root = Cred::root();
+        let tombstone = tombstone(name)?;
+        let exists = self.tombstone_version(&root, tombstone.clone()).await?.is_some();
+        if !is_guarded {
+            return if exists { self.remove_tombstone(tombstone).await } else { Ok(()) };
+        }
+
+        if !exists {
+            self.make_room_for_tombstone().await?;
+        }
+        let version = Bytes::from(self.client.cluster_map().version.to_string());
+        match self.set_xattr(&root, Ino::ROOT, tombstone, version, XattrMode::Set).await {
+            // Deleting a volume is the remedy for a full disk.
+            Err(Error::Refused(Refusal::NoSpace { .. })) => Ok(()),
+            set => set,
+        }
+    }
+
+    /// Evicts the oldest tombstones.
+    async fn make_room_for_tombstone(&self) -> Result<()> {
+        let root = Cred::root();
+        let mut names = self.list_xattr(&root, Ino::ROOT).await?;
+        names.retain(|name| name.starts_with(TOMBSTONE_PREFIX));
+        let Some(excess) = names.len().checked_sub(MAX_TOMBSTONES) else { return Ok(()) };
+
+        let mut dated = Vec::new();
+        for name in names {
+            let name = XattrName::parse(name)?;
+            let version = self.tombstone_version(&root, name.clone()).await?;
+            dated.push((version, name));
+        }
+
+        dated.sort_by_key(|(version, _)| *version);
+        dated.truncate(excess + 1);
+        for (_, name) in dated {
+            self.remove_tombstone(name).await?;
+        }
+        Ok(())
+    }
+
+    async fn tombstone_version(&self, cred: &Cred, tombstone: XattrName) -> Result<Option<u64>> {
+        match self.get_xattr(cred, Ino::ROOT, tombstone).await {
+            Ok(value) => Ok(Some(String::from_utf8_lossy(&value).parse().unwrap_or(0))),
+            Err(Error::Refused(Refusal::NoXattr)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn remove_tombstone(&self, tombstone: XattrName) -> Result<()> {
+        match self.remove_xattr(&Cred::root(), Ino::ROOT, tombstone).await {
+            Err(Error::Refused(Refusal::NoXattr)) => Ok(()),
+            removed => removed,
+        }
+    }
+
     fn used_junctions(&self, dir: Ino) -> Option<&UsedJunctions> {
         let is_top = dir == Ino::ROOT && self.is_live() && self.info().name == site::ROOT_VOLUME;
         is_top.then_some(&self.client.shared.used_junctions)
     }
+}
+
+/// Names that differ only in their last bytes may share a tombstone, if they are very long.
+fn tombstone(name: &Name) -> Result<XattrName> {
+    let mut bytes = [TOMBSTONE_PREFIX, name.as_bytes()].concat();
+    bytes.truncate(MAX_XATTR_NAME);
+    Ok(XattrName::parse(bytes)?)
 }

@@ -175,8 +175,8 @@ impl Fs {
     /// Creates a directory and its missing parents. Succeeds if it exists, also when another client creates it
     /// concurrently.
     ///
-    /// It fails with ENOENT rather than recreate the path of a volume that this client has used, and that another has
-    /// deleted or detached, for as long as that volume can come back.
+    /// It fails with ENOENT rather than recreate the path of a deleted volume that was guarded. The same holds for a
+    /// volume that this client has used, and that another has deleted or detached, for as long as it can come back.
     pub async fn create_dir_all(&self, path: impl AsRef<Path>) -> Result<()> {
         let path = path.as_ref();
         self.following(|| self.create_dir_all_once(path)).await

@@ -110,7 +110,7 @@ impl Target {
 
         let (cred, mode) = creation(fs, source.mode, preserve);
         // Its owner can write to it until it is filled, whatever its final mode.
-        let error = match volume.mkdir(&cred, *parent, name.clone(), mode | 0o700).await {
+        let error = match volume.mkdir_implicit(&cred, *parent, name.clone(), mode | 0o700).await {
             Err(error) => error,
             Ok(attr) => {
                 let restricted = (source.mode & 0o700 != 0o700).then(|| mode_only(attr.mode & (source.mode | !0o700)));

@@ -33,7 +33,10 @@ fn a_deleted_volume_comes_back_until_its_retention_ends() {
     shell.run("weft volume delete v --yes");
     shell.fails("weft cat /v/tree/open/large", "/v");
     shell.fails("weft --credential ben.credential volume undelete v", "admin");
-    shell.run("weft table create /v/late");
+    for job in ["table create /v/late", "dataset publish tree/open /v/set", "put -rq tree /v", "mkdir -p /v/dir"] {
+        shell.fails(&format!("weft {job}"), "guarded, is deleted");
+    }
+    shell.run("weft mkdir /v; weft table create /v/late");
     shell.fails("weft volume undelete v", "`weft mv /v /v.new`");
     assert_eq!(shell.run("weft mv /v /v.new; weft ls /v.new").trim(), "late");
     shell.run("weft volume undelete v");
@@ -58,10 +61,12 @@ fn a_deleted_volume_comes_back_until_its_retention_ends() {
     assert_closed(&shell, "/former/.snapshot/old/tree/secret/file");
 
     shell.run("weft volume delete v --yes --now");
+    shell.run("weft mkdir -p /v/dir");
     shell.fails("weft volume undelete v", "no deleted volume");
     shell.run("weft cluster retention 1s; weft volume delete former --yes --discard-releases");
     wait_for("the retention to end", || shell.json("weft volume list --json").as_array().unwrap().len() == 1);
     shell.fails("weft volume undelete former", "no deleted volume");
+    shell.fails("weft mkdir -p /former/dir", "guarded, is deleted");
     shell.run("weft fsck");
 }
 
