@@ -444,8 +444,8 @@ fn a_reversal_keeps_unsent_policies(home: &Shell, away: &Shell) {
     let unsent = home.run("weft ls /closed/w/.snapshot | grep ^unsent");
     let read = format!("weft cat /closed/w/.snapshot/{unsent}/late/f");
     intern.fails(&read, "denied");
-    intern.fails("weft cat /salvage/late/f", "denied");
-    assert!(said.contains("--no-junction"), "{said}");
+    intern.fails("weft cat /closed/salvage/late/f", "denied");
+    assert!(said.contains("/closed/salvage"), "{said}");
 
     // The source detaches the policies that it knows, and the mirror the others.
     home.fails("weft policy detach pay /closed/w/sent", "mirror");
@@ -548,7 +548,7 @@ async fn a_tenants_gateway_is_exempt_from_policies_only_in_its_volumes() {
 }
 
 #[test]
-fn a_clone_or_rollback_warns_if_it_is_easier_to_reach_than_its_origin() {
+fn a_clone_or_rollback_is_no_easier_to_reach_than_its_origin() {
     let cluster = Cluster::start_secure(1);
     let admin = cluster.shell();
     admin.run(
@@ -558,13 +558,14 @@ fn a_clone_or_rollback_warns_if_it_is_easier_to_reach_than_its_origin() {
         weft policy create p --read u:admin --write u:admin; weft policy attach p /governed",
     );
 
-    for (name, warnings) in [("a", 2), ("b", 2), ("c", 0), ("d", 2)] {
-        let said = admin.run(&format!(
-            "exec 2>&1; weft snapshot create {name}@s; weft volume clone {name}@s {name}-try
-            weft snapshot rollback {name}@s --keep {name}-old; weft ls /{name}-try; weft ls /{name}-old"
+    for name in ["a", "b", "c", "d"] {
+        admin.run(&format!(
+            "weft snapshot create {name}@s; for _ in 1 2; do weft volume clone {name}@s {name}-try --if-not-exists; done
+            weft snapshot rollback {name}@s --keep {name}-old"
         ));
-        assert_eq!(said.matches("--no-junction").count(), warnings, "{said}");
     }
+    assert_eq!(admin.run("weft ls /private/sub; weft ls /governed"), "a\na-old\na-try\nb\nb-old\nb-try");
+    assert_eq!(admin.run("weft ls / | grep -e -old -e -try"), "c-old\nc-try");
 
     admin.run("weft snapshot rollback a@s --keep beside --at /private/beside; weft ls /private/beside");
     admin.run("weft snapshot rollback b@s --keep nowhere --no-junction");

@@ -160,7 +160,7 @@ unless a clone keeps that version.")]
         /// Create a writable clone with the unreplicated changes, if there are any
         #[arg(long, value_name = "NAME")]
         clone: Option<String>,
-        /// Path of the clone's junction. Default: /NAME
+        /// Path of the clone's junction. Default: /NAME, or beside a private volume
         #[arg(long, value_name = "PATH", value_parser = path_parser(), requires = "clone")]
         at: Option<ClusterPath>,
         /// Do not create a junction for the clone

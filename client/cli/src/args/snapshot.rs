@@ -75,7 +75,7 @@ The root volume cannot be rolled back: copy what you need from /.snapshot.")]
         /// Name of the volume that keeps the current contents. Default: VOLUME-until-TIME
         #[arg(long, value_name = "VOLUME")]
         keep: Option<String>,
-        /// Path of the kept volume's junction. Default: /NAME
+        /// Path of the kept volume's junction. Default: /NAME, or beside a private volume
         #[arg(long, value_name = "PATH", value_parser = path_parser())]
         at: Option<ClusterPath>,
         /// Do not create a junction for the kept volume

@@ -87,7 +87,7 @@ world-writable, like /tmp.")]
         snapshot: SnapshotName,
         /// The name of the clone
         name: String,
-        /// Path of the junction. Default: /NAME
+        /// Path of the junction. Default: /NAME, or beside a private origin
         #[arg(long, value_name = "PATH", value_parser = path_parser())]
         at: Option<ClusterPath>,
         /// Do not create a junction

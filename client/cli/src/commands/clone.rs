@@ -8,7 +8,7 @@ use weft_client::site::NodeStatus;
 use weft_client::stall::{LONG_GRACE, StallTimer, stalled};
 use weft_client::{Client, Error, Refusal, Snapshot, Timestamp, UnfinishedPromotion, Volume};
 use weft_dataops::iceberg::ForeignTables;
-use weft_dataops::locate::has_public_path;
+use weft_dataops::locate::{CopyPlace, copy_place};
 use weft_dataops::promotion::{self, Promoted};
 
 use super::usage;
@@ -29,22 +29,35 @@ pub(crate) struct Junction {
 }
 
 impl Junction {
-    /// Where to attach `name`, a copy of `origin`. Warns if the default may be easier to reach than the origin.
+    /// Where to attach `name`, a copy of `origin`. By default it is no easier to reach than the origin.
     pub(super) async fn path(&self, origin: &Volume, name: &str) -> Result<Option<ClusterPath>, Failure> {
         if self.no_junction || self.at.is_some() {
             return Ok(self.at.clone());
         }
 
-        let at = default_junction(name)?;
+        let at_top = default_junction(name)?;
         let fs = Fs::new(origin.client().clone(), system::cred());
-        if !matches!(has_public_path(&fs, origin).await, Ok(true)) {
-            let origin = &origin.info().name;
-            output::note(format!(
-                "warning: users who have no path to volume {origin} may reach its files at {at}; --at or \
-                 --no-junction avoids that"
-            ));
+        let origin_name = &origin.info().name;
+        let doing = format!("choose a path for volume {name}");
+        let hint = "give --at PATH or --no-junction";
+        let place = Box::pin(copy_place(&fs, origin)).await.doing(&doing).map_err(|failure| failure.hint(hint))?;
+
+        match place {
+            CopyPlace::Anywhere => Ok(Some(at_top)),
+            CopyPlace::In(dir) => {
+                let at = ClusterPath::parse(format!("{dir}/{name}").into()).map_err(Failure::usage)?;
+                output::note(format!("volume {origin_name} has no public path, so {name} belongs beside it, at {at}"));
+                Ok(Some(at))
+            }
+            CopyPlace::Nowhere => {
+                output::note(format!(
+                    "volume {origin_name} has no junction, so {name} gets none without --at: use `weft mount --volume \
+                     {name}`"
+                ));
+                Ok(None)
+            }
+            _ => Err(Failure::new(format!("{doing}: the path of volume {origin_name} is unknown")).hint(hint)),
         }
-        Ok(Some(at))
     }
 }
 

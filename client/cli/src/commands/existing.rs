@@ -9,6 +9,7 @@ use weft_dataops::governance::tenants;
 use weft_kafka::topic::Topics;
 use weft_node::trust::token::JoinToken;
 
+use super::clone::Junction;
 use super::volume::junction;
 use crate::args::{
     BackupCommand, ClusterCommand, Command, ConnectArgs, MirrorCommand, PolicyCommand, SnapshotCommand, SnapshotName,
@@ -56,7 +57,7 @@ enum Thing {
         is_guarded: bool,
     },
     Clone {
-        at: Option<ClusterPath>,
+        junction: Junction,
         source: SnapshotName,
     },
 }
@@ -117,8 +118,8 @@ impl Wanted {
                 wanted("volume", name, json, Thing::Volume { at, is_guarded: *guarded })
             }
             Command::Volume(WithJson { command: VolumeCommand::Clone { snapshot, name, at, no_junction }, json }) => {
-                let at = junction(name, at.clone(), *no_junction)?;
-                wanted("volume", name, json, Thing::Clone { at, source: snapshot.clone() })
+                let junction = Junction { at: at.clone(), no_junction: *no_junction };
+                wanted("volume", name, json, Thing::Clone { junction, source: snapshot.clone() })
             }
             _ => Err(Failure::usage("--if-not-exists does not go with these options")),
         }
@@ -225,7 +226,7 @@ impl Wanted {
                 let Some(volume) = find_volume(client, name).await.doing(&doing)? else { return Ok(false) };
                 check_volume(fs, &volume, at.as_ref(), *is_guarded).await.map(|()| true)
             }
-            Thing::Clone { at, source } => {
+            Thing::Clone { junction, source } => {
                 let Some(volume) = find_volume(client, name).await.doing(&doing)? else { return Ok(false) };
                 let origin = client.volume(&source.volume).await.doing(&doing)?;
                 let epoch = origin.snapshot(&system::cred(), source.name.clone()).await.doing(&doing)?.epoch;
@@ -233,6 +234,8 @@ impl Wanted {
                 if volume.info().origin.is_none_or(|its| (its.volume, its.epoch) != (origin.id(), epoch)) {
                     return Err(Failure::new(format!("volume {name} exists, and is no clone of {source}")));
                 }
+
+                let at = junction.path(&origin, name).await?;
                 check_volume(fs, &volume, at.as_ref(), false).await.map(|()| true)
             }
             Thing::Repository(_) | Thing::Node { .. } => unreachable!("they need no cluster"),

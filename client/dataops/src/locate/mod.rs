@@ -20,7 +20,7 @@ use weft_client::locate::DirLookup;
 use weft_client::{Ino, VolumeId, VolumeState};
 
 pub(crate) use self::outage::Outage;
-pub use self::reach::has_public_path;
+pub use self::reach::{CopyPlace, copy_place};
 pub(crate) use self::route::Route;
 pub(crate) use self::volumes::find_paths;
 pub use self::volumes::{VolumePaths, all_volume_paths, volume_paths};

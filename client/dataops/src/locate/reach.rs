@@ -11,21 +11,41 @@ use super::{Location, volume_paths};
 use crate::error::Result;
 use crate::governance::inspect;
 
-/// Whether the caller finds a junction of `origin`, and no directory above it restricts access.
-pub async fn has_public_path(fs: &Fs, origin: &Volume) -> Result<bool> {
+/// Where a copy of a volume is no easier to reach than the volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CopyPlace {
+    /// No directory above the volume's junction restricts access.
+    Anywhere,
+    /// In this directory, which has the volume's junction.
+    In(String),
+    /// The volume has no junction.
+    Nowhere,
+    /// Its junction is hidden from the caller, or the cluster cannot tell.
+    Unknown,
+}
+
+/// Where to attach a copy of `origin`.
+pub async fn copy_place(fs: &Fs, origin: &Volume) -> Result<CopyPlace> {
     if is_at_default_path(fs, origin).await {
-        return Ok(true);
+        return Ok(CopyPlace::Anywhere);
     }
 
     let found = volume_paths(fs, &BTreeSet::from([origin.id()])).await?;
-    let Some(Location::At(path)) = found.get(&origin.id()).map(|paths| paths.location()) else { return Ok(false) };
+    let path = match found.get(&origin.id()).map(|paths| paths.location()) {
+        Some(Location::At(path)) => path,
+        Some(Location::Unattached) => return Ok(CopyPlace::Nowhere),
+        _ => return Ok(CopyPlace::Unknown),
+    };
 
+    let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
     for (end, _) in path.match_indices('/').skip(1) {
-        if !is_public(fs, &path[..end], origin).await? {
-            return Ok(false);
+        // A directory that the caller cannot inspect may restrict access.
+        if !matches!(is_public(fs, &path[..end], origin).await, Ok(true)) {
+            return Ok(CopyPlace::In(parent.into()));
         }
     }
-    Ok(true)
+    Ok(CopyPlace::Anywhere)
 }
 
 /// This needs no index of junctions, so it works at every feature level.
