@@ -13,6 +13,9 @@ use crate::retry::Retry;
 
 /// Maximum number of leader redirects followed without backing off.
 const MAX_REDIRECTS: u32 = 4;
+/// The cause that is reported when a leader replies `Busy` until the deadline.
+const STAYED_BUSY: &str =
+    "the metadata group stayed busy; if a client is slow to return a lease or lock, `weft session list PATH` names it";
 
 /// A failed request to a group.
 pub(crate) struct Failed {
@@ -110,6 +113,13 @@ impl Shared {
                 Err(_) => Refusal::Unknown { why: format!("node {node} did not answer in time") },
             };
 
+            // An attempt at the deadline is too short to show that a busy leader has failed.
+            if matches!(refusal, Refusal::Busy { .. }) {
+                last = STAYED_BUSY.into();
+            } else if last != STAYED_BUSY || !retry.left().is_zero() {
+                last = refusal.to_string();
+            }
+
             match next(&refusal, &mut ambiguous) {
                 Next::Follow(to) if to != node && hops < MAX_REDIRECTS => {
                     hops += 1;
@@ -126,16 +136,12 @@ impl Shared {
                 }
                 Next::Later(least) => {
                     self.topology.set_leader(group, node);
-                    retry
-                        .pause(&*self.parts.dice, least, &refusal.to_string())
-                        .await
-                        .map_err(|error| Failed { error, ambiguous })?;
+                    retry.pause(&*self.parts.dice, least, &last).await.map_err(|error| Failed { error, ambiguous })?;
                 }
                 // A node cuts off the requests in flight when their credential expires.
                 Next::Refused if self.reload_after(&refusal, until).await => ambiguous = true,
                 Next::Refused => return Err(Failed { error: Error::Refused(refusal), ambiguous }),
             }
-            last = refusal.to_string();
         }
     }
 

@@ -20,6 +20,7 @@ use weft_core::time::Timestamp;
 use weft_core::view::View;
 
 use super::group::{Group, RETRY_AFTER_MS};
+use super::recall::end_of_wait;
 use super::sessions::{InodeKey, SessionKey};
 
 /// How long a lock that became free is reserved for its waiter.
@@ -154,7 +155,7 @@ impl Group {
     /// Returns whether to retry.
     ///
     /// # Errors
-    /// `Busy`: the recall was not answered by `deadline`. `NotLeader`, `DiskFailed`.
+    /// `Busy`: the recall is still unanswered shortly before `deadline`. `NotLeader`, `DiskFailed`.
     pub(super) async fn resolve_lock_conflict(
         &self,
         at: InodeKey,
@@ -163,6 +164,7 @@ impl Group {
         deadline: Instant,
     ) -> Result<bool, Refusal> {
         let mut applied = self.watch_applied();
+        let wait_ends = end_of_wait(deadline);
         loop {
             if !self.leading() {
                 return Err(Refusal::NotLeader { group: self.id(), leader: self.leader() });
@@ -186,8 +188,8 @@ impl Group {
                         return Err(Refusal::NotLeader { group: self.id(), leader: None });
                     }
                 }
-                () = tokio::time::sleep_until(silent_at.min(deadline)) => {
-                    if Instant::now() >= deadline {
+                () = tokio::time::sleep_until(silent_at.min(wait_ends)) => {
+                    if Instant::now() >= wait_ends {
                         return Err(Refusal::Busy { retry_after_ms: RETRY_AFTER_MS });
                     }
                 }

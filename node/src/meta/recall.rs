@@ -19,6 +19,13 @@ use super::group::{Group, PROPOSE_TIMEOUT, RETRY_AFTER_MS};
 use super::sessions::{InodeKey, SessionKey};
 
 const WRITE_BACK_POLL: Duration = Duration::from_millis(20);
+/// The time that a `Busy` reply gets to reach its client.
+const REPLY_MARGIN: Duration = Duration::from_millis(200);
+
+/// When to stop waiting for a holder. A client that got no reply by `deadline` would take this node for failed.
+pub(super) fn end_of_wait(deadline: Instant) -> Instant {
+    deadline - REPLY_MARGIN.min(deadline.saturating_duration_since(Instant::now()) / 4)
+}
 
 impl Group {
     /// Recalls the leases that made a command fail with `Leased`. No new leases are granted there while `claim` lives,
@@ -170,7 +177,7 @@ impl Group {
     /// Recalls the leases on a directory that conflict with `asker`, and waits until they are released or revoked.
     ///
     /// # Errors
-    /// `Busy`: one is still held at `deadline`. `NotLeader`, `DiskFailed`.
+    /// `Busy`: one is still held shortly before `deadline`. `NotLeader`, `DiskFailed`.
     pub(crate) async fn recall_dir(
         &self,
         volume: VolumeId,
@@ -181,6 +188,7 @@ impl Group {
         let _waits = self.lease_counts().wait();
         let mut applied = self.watch_applied();
         let mut asked = BTreeSet::new();
+        let wait_ends = end_of_wait(deadline);
         loop {
             if !self.leading() {
                 return Err(Refusal::NotLeader { group: self.id(), leader: self.leader() });
@@ -189,7 +197,7 @@ impl Group {
             let held = self.read_local(|view| lease::conflicting_leases(view, volume, dir, asker))?;
             let holders: BTreeSet<SessionKey> = held.iter().map(|lease| (lease.client, lease.space)).collect();
             let mut silent = Vec::new();
-            let mut next = deadline;
+            let mut next = wait_ends;
             {
                 let mut leases = self.leases().lock();
                 let now = Instant::now();
@@ -220,7 +228,7 @@ impl Group {
                     }
                 }
                 () = tokio::time::sleep_until(next) => {
-                    if Instant::now() >= deadline {
+                    if Instant::now() >= wait_ends {
                         return Err(Refusal::Busy { retry_after_ms: RETRY_AFTER_MS });
                     }
                 }

@@ -119,8 +119,10 @@ async fn a_finished_recall_does_not_apply_to_later_leases() {
     assert_eq!(holder.recalls(false).await, Ok(Vec::new()), "the snapshot is taken");
 
     // Nor does a recall whose requester timed out.
-    let wanted = group.recall_dir(VOLUME, dirs[0], Requester::READER, Instant::now()).await;
+    let deadline = Instant::now() + Duration::from_secs(1);
+    let wanted = group.recall_dir(VOLUME, dirs[0], Requester::READER, deadline).await;
     assert!(matches!(wanted, Err(Refusal::Busy { .. })), "{wanted:?}");
+    assert!(Instant::now() < deadline, "the reply must reach a client that still waits");
     let given_up = holder.apply(Op::Held { items: Vec::new(), give_up: dirs.into() }).await;
     assert_eq!(given_up, Ok(Outcome::Held { refused: Vec::new() }));
     assert_eq!(holder.apply(share(&dirs)).await, shared(&dirs, 0));
