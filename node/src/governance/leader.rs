@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use weft_core::access::delegation;
 use weft_core::access::principal::Principal;
 use weft_core::governance::audit::{self, Event, action};
 use weft_core::governance::{
@@ -75,6 +76,11 @@ pub(crate) fn govern<'a>(
 
 async fn change(leader: &ClusterLeader, group: &Group, by: PrincipalId, change: Change) -> Result<(), Refusal> {
     check_request(group, by, &change)?;
+    if matches!(change, Change::SetPolicy { .. } | Change::Protect { .. }) {
+        let view = linear(group).await?;
+        delegation::check_rule(&*view, by, &change).map_err(failed)??;
+    }
+
     match change.is_frequent() {
         true => leader.propose(group, SiteCommand::Govern { by, change }).await.map(drop),
         false => propose_and_distribute(leader, group, SiteCommand::Govern { by, change }).await,

@@ -494,6 +494,11 @@ fn a_tenants_administrator_manages_the_users_of_that_tenant_only() {
         lena.fails(&format!("weft {command}"), cause);
     }
 
+    let create = "weft policy create formulas --read g:chemists --write ''";
+    admin.fails(create, "would admit user ada");
+    admin.fails("weft policy set pay --write g:chemists", "would admit user ada");
+    admin.run(&format!("weft user set ada --group chemists; {create}"));
+
     lena.run("weft user revoke ada");
     let done = each(&lena.json("weft audit --user lena --json"), "action");
     assert_eq!(done, ["user-added", "user-changed", "user-renewed", "user-revoked"]);

@@ -1,8 +1,13 @@
 //! What a tenant's administrator may give to the users of that tenant: nothing that reaches further outside it than the
 //! administrator does. Names, groups, roles and uids mean the same in the whole cluster.
+//!
+//! A change of a user is checked against the rules of tenant 0, and a change of those rules against the users.
+
+use std::collections::BTreeMap;
 
 use super::principal::{ADMIN, FEDERATED, IdRanges, Principal, SERVICE};
-use crate::governance::{Expr, GOVERNANCE, protection, rules};
+use crate::governance::{Change, Expr, GOVERNANCE, audit, governs, protection, rules, service_users};
+use crate::ids::{PrincipalId, TenantId};
 use crate::refusal::Refusal;
 use crate::site::access_keys::GATEWAY;
 use crate::site::records;
@@ -46,6 +51,98 @@ pub(crate) fn check_sign_in(
     let mut gateway = gateway.clone();
     gateway.roles.push(FEDERATED.into());
     Ok(excess(&gateway, user, &trust::users(view)?, &shared_rights(view)?).map_or(Ok(()), refuse))
+}
+
+/// Checks that a change by the user `by` does not make a rule of tenant 0 admit a user through a group or role that the
+/// user's own tenant gave. The leader checks this before it proposes the change.
+///
+/// # Errors
+/// The store failed, or a record does not decode.
+pub fn check_rule(view: &dyn View, by: PrincipalId, change: &Change) -> Result<Result<(), Refusal>, ViewError> {
+    let users = trust::users(view)?;
+    for (old, new) in changed_rights(view, &users, by, change)? {
+        let mut gaining = live(&users).filter(|user| needs_given_terms(&new, user) && !old.matches(user)).peekable();
+        if gaining.peek().is_none() {
+            continue;
+        }
+
+        let editors = audit::user_editors(view)?;
+        if let Some(user) = gaining.find(|user| !is_sponsored(&new, user, &users, &editors)) {
+            let Principal { name, tenant, .. } = user;
+            let why = format!(
+                "`{new}` would admit user {name} of tenant {tenant}, who {}, and that tenant may have given this \
+                 itself: use another group or role, admit `u:{name}` or that tenant's administrator too, or let a \
+                 cluster administrator set the user's groups with `weft user set {name}`",
+                new.reason(user)
+            );
+            return Ok(Err(Refusal::Invalid { why }));
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// The expressions of tenant 0 that a user of tenant 0 replaces, before and after. The state machine refuses a policy of
+/// an author who is no governor.
+fn changed_rights(
+    view: &dyn View,
+    users: &[User],
+    by: PrincipalId,
+    change: &Change,
+) -> Result<Vec<(Expr, Expr)>, ViewError> {
+    let shared_user = |id: PrincipalId| live(users).find(|user| user.id == id && user.tenant.0 == 0);
+    match change {
+        Change::SetPolicy { name, update, .. } if shared_user(by).is_some_and(|user| governs(user, TenantId(0))) => {
+            let old = rules(view)?.policy(name).cloned().unwrap_or_default();
+            if old.tenant.0 != 0 {
+                return Ok(Vec::new());
+            }
+
+            let new = update.applied_to(&old);
+            Ok(vec![(old.read, new.read), (old.write, new.write), (old.approvers, new.approvers)])
+        }
+        Change::Protect { by: author, update } if by.0 == 0 && shared_user(*author).is_some() => {
+            let Some(new) = update.approvers.clone() else { return Ok(Vec::new()) };
+            let Some(volume) = records::volume(view, update.volume)?.filter(|volume| volume.tenant.0 == 0) else {
+                return Ok(Vec::new());
+            };
+
+            let all = protection::list(view, volume.slot)?;
+            let old = all.into_iter().find(|each| each.path == update.path && each.alias == update.alias);
+            Ok(vec![(old.map(|each| each.approvers).unwrap_or_default(), new)])
+        }
+        _ => Ok(Vec::new()),
+    }
+}
+
+fn live(users: &[User]) -> impl Iterator<Item = &Principal> {
+    users.iter().filter(|user| !user.revoked).map(|user| &user.principal)
+}
+
+/// Whether `expr` admits a tenant's user, but neither by name nor without its groups and its roles that are not built in.
+fn needs_given_terms(expr: &Expr, user: &Principal) -> bool {
+    if user.tenant.0 == 0 || !expr.matches(user) || expr.names_user(&user.name) {
+        return false;
+    }
+
+    let mut bare = Principal { groups: Vec::new(), ..user.clone() };
+    bare.roles.retain(|role| [ADMIN, FEDERATED, GATEWAY, GOVERNANCE, SERVICE].contains(&role.as_str()));
+    !expr.matches(&bare)
+}
+
+/// Whether tenant 0 has decided that `expr` admits `user`, or one who can give `user` its groups.
+fn is_sponsored(expr: &Expr, user: &Principal, users: &[User], editors: &BTreeMap<String, String>) -> bool {
+    let gives_groups = |other: &Principal| other.is_admin() || other.roles.iter().any(|role| role == GATEWAY);
+    let mut members: Vec<&Principal> = users.iter().map(|each| &each.principal).collect();
+    members.retain(|member| member.tenant == user.tenant);
+    let may_be_self_made = |other: &Principal| match editors.get(&other.name) {
+        Some(editor) => members.iter().any(|member| member.name == *editor),
+        None => members.iter().copied().any(gives_groups),
+    };
+
+    live(users)
+        .filter(|other| other.tenant == user.tenant && expr.matches(other))
+        .filter(|other| other.id == user.id || gives_groups(other) || service_users::manages(other, user))
+        .any(|other| !needs_given_terms(expr, other) || !may_be_self_made(other))
 }
 
 /// The expressions that hold in the volumes of tenant 0, each with what it belongs to.
@@ -113,7 +210,6 @@ fn excess(admin: &Principal, user: &Principal, users: &[User], rights: &[(String
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{PrincipalId, TenantId};
 
     fn principal(name: &str, tenant: u32, group: &str, role: &str, uids: &str) -> Principal {
         Principal {
@@ -146,6 +242,29 @@ mod tests {
             let found = objection(&admin, &user, &users, &rights);
             assert_eq!(found.is_some(), refused.is_some(), "{user:?}: {found:?}");
             assert!(found.unwrap_or_default().contains(refused.unwrap_or_default()), "{user:?}");
+        }
+    }
+
+    #[test]
+    fn a_new_rule_admits_a_tenants_user_only_by_a_decision_of_tenant_0() {
+        let lena = Principal { id: PrincipalId(1), ..principal("lena", 1, "own", "admin", "") };
+        let ada = Principal { id: PrincipalId(2), ..principal("ada", 1, "own payroll", "etl", "") };
+        let users = [lena, ada.clone()].map(|principal| User { principal, until: 0, revoked: false });
+
+        for (expr, editor, is_allowed) in [
+            ("g:payroll", Some("lena"), false),
+            ("r:etl", Some("lena"), false),
+            ("g:own", Some("lena"), false),
+            ("g:payroll", None, false),
+            ("g:payroll", Some("admin"), true),
+            ("g:payroll | u:ada", Some("lena"), true),
+            ("g:payroll | u:lena", Some("lena"), true),
+            ("!g:temps", Some("lena"), true),
+        ] {
+            let edits =
+                editor.into_iter().flat_map(|by| ["lena", "ada"].map(|name| (name.to_string(), by.to_string())));
+            let editors: BTreeMap<String, String> = edits.collect();
+            assert_eq!(is_sponsored(&expr.parse().unwrap(), &ada, &users, &editors), is_allowed, "{expr} {editor:?}");
         }
     }
 }

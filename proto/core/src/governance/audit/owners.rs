@@ -3,6 +3,7 @@
 //! From feature level 11 on, such a change records the ends of both rings, and an event's position decides. Earlier
 //! changes recorded only their time.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use super::{Event, SKEW_MS};
@@ -41,6 +42,22 @@ pub(crate) fn note_user(out: &mut Overlay<'_>, now: Timestamp, id: PrincipalId, 
         out.put(keys::site_user_since(id), codec::encode(&now));
     }
     Ok(())
+}
+
+/// For each user's name, the name of the user who last added or changed it, as far as the trail reaches.
+pub(crate) fn user_editors(view: &dyn View) -> Result<BTreeMap<String, String>, ViewError> {
+    let mut editors = BTreeMap::new();
+    super::scan(view, true, 0..Counters::read(view)?.changes, |_, mut event| {
+        if ["user-added", "user-changed"].contains(&event.action.as_str()) {
+            event.take_origin();
+            // Both details begin with `user NAME`.
+            if let Some(name) = event.detail.split(' ').nth(1) {
+                editors.insert(name.trim_end_matches(':').to_string(), event.user);
+            }
+        }
+        ControlFlow::Continue(())
+    })?;
+    Ok(editors)
 }
 
 /// Recognises a user's own events.
