@@ -1,6 +1,6 @@
 //! The access that a person may keep after their user is revoked.
 
-use weft_core::governance::service_users::may_hold_secret;
+use weft_core::governance::service_users::{manages, may_hold_secret};
 use weft_core::site::accounts::is_same_label;
 
 use crate::client::Client;
@@ -17,16 +17,44 @@ pub struct RemainingAccess {
     pub service_users: Vec<String>,
     /// The users of other issuers that have their subject or label.
     pub other_users: Vec<String>,
+    /// The service users whose secrets they are recorded to have got.
+    pub held_secrets: Vec<String>,
 }
 
 impl RemainingAccess {
+    /// What `user` keeps of service users that it does not manage, as after a change of its groups or roles.
+    pub fn of_former_member(user: &User, services: &[ServiceUser]) -> RemainingAccess {
+        let mut found = RemainingAccess::default();
+        for service in services.iter().filter(|service| !service.user.revoked) {
+            if service.holders.contains(&user.principal.name) && !manages(&user.principal, &service.user.principal) {
+                found.held_secrets.push(service.user.principal.name.clone());
+            }
+        }
+        found
+    }
+
+    /// Why the removal of `name` has not ended their access, and what does. A front reports this as a failure.
+    pub fn error(&self, name: &str) -> Option<String> {
+        if self.held_secrets.is_empty() {
+            return None;
+        }
+
+        Some(format!(
+            "{name} can still act as the service users {}: revoke each and add it again, which keeps its files, and \
+             give its jobs the new secrets",
+            self.held_secrets.join(", ")
+        ))
+    }
+
     /// What to tell the administrator who revoked `name`.
     pub fn warnings(&self, name: &str) -> Vec<String> {
         let mut warnings = Vec::new();
-        if !self.service_users.is_empty() {
+        let mut possible = self.service_users.clone();
+        possible.retain(|service| !self.held_secrets.contains(service));
+        if !possible.is_empty() {
             warnings.push(format!(
                 "{name} may have secrets of the service users {}: revoke each and add it again, which keeps its files",
-                self.service_users.join(", ")
+                possible.join(", ")
             ));
         }
         if !self.other_users.is_empty() {
@@ -71,6 +99,9 @@ fn find(users: &[(User, Option<Account>)], services: &[ServiceUser], name: &str)
         if theirs.iter().any(|(user, _)| may_hold_secret(&user.principal, &service.user.principal, &service.holders)) {
             found.service_users.push(service.user.principal.name.clone());
         }
+        if service.holders.iter().any(|holder| names.contains(&holder.as_str())) {
+            found.held_secrets.push(service.user.principal.name.clone());
+        }
     }
     found
 }
@@ -104,6 +135,7 @@ mod tests {
 
         let found = find(&users, &services, "ada");
         assert_eq!(found.service_users, ["job"]);
+        assert_eq!(found.held_secrets, ["job"]);
         assert_eq!(found.other_users, ["ada-3"]);
         assert_eq!(find(&users, &services, "bob"), RemainingAccess::default());
     }

@@ -25,12 +25,13 @@ fn members_manage_service_users_that_outlive_their_creator() {
     let key = bob.json("weft key create --user nightly --json");
     assert_eq!(bob.json("weft user list --json")[0]["secret_holders"], json!(["ada", "bob"]));
     ada.run(&format!("weft key revoke {}", key["access_key"].as_str().unwrap()));
-    assert_eq!(admin.json("weft user revoke ada --json")["service_users"], json!(["nightly"]));
+    admin.fails("weft user revoke ada", "revoked, but ada can still act as the service users nightly");
     assert_eq!(admin.json("weft user revoke cleo --json")["service_users"], json!(["nightly"]));
     assert_eq!(admin.json("weft user revoke eve --json")["service_users"], json!([]));
 
     bob.run("weft user renew nightly --out job --replace");
     assert_eq!(job.run("weft cat /out/f"), "result");
     bob.run("weft user revoke nightly");
+    admin.run("weft user revoke ada");
     wait_for("the revocation", || !job.command("weft cat /out/f").output().unwrap().status.success());
 }

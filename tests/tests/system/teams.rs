@@ -93,7 +93,7 @@ fn colleagues_carry_on_and_teams_stay_apart() {
     assert_eq!(lawyer.run("weft cat /datasets/raw/f"), "1");
 
     ben.run("weft user add nightly --service-of risk --out nightly");
-    let moved = admin.run("weft user set ben --group ops 2>&1");
+    let moved = admin.run("! weft user set ben --group ops 2>&1");
     assert!(moved.contains("nightly") && moved.contains("hand-over"), "{moved}");
     assert!(admin.run("weft user hand-over ben --to olga /datasets 2>&1").contains("cannot reach"));
     let said = admin.run("weft snapshot create streams@s; weft snapshot rollback streams@s --json 2>&1 >/dev/null");
@@ -136,7 +136,7 @@ fn outsiders_and_former_members_get_only_what_is_shared_with_them() {
 
     let is_warned = || admin.run("weft cluster status --json || true").contains("secret_with_leaver");
     assert!(!is_warned());
-    admin.run("weft user set ada --group audit");
+    admin.fails("weft user set ada --group audit", "can still act as the service users job");
     ada.run("weft cat /models/m/1/f");
     ada.fails("weft model publish f /models/m", "denied");
     ada.fails("weft model alias /models/m other 1", "denied");

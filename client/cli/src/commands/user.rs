@@ -244,15 +244,27 @@ async fn set(
     }
 
     let users = client.users().await.doing(&doing)?;
-    for user in users.iter().filter(|user| user.principal.name == name && !user.revoked).map(UserJson::from) {
-        let groups = user.groups.join(",");
-        let roles = user.roles.join(",");
-        match json {
-            true => output::json(&user)?,
-            false => output::line(format!("user {name} has groups {} and roles {}", none(&groups), none(&roles)))?,
-        }
+    let Some(user) = users.iter().find(|user| user.principal.name == name && !user.revoked) else {
+        return close(&client).await;
+    };
+    let services = client.service_users().await.doing(format!("list the remaining access of {name}"))?;
+
+    let groups = user.principal.groups.join(",");
+    let roles = user.principal.roles.join(",");
+    match json {
+        true => output::json(&UserJson::from(user))?,
+        false => output::line(format!("user {name} has groups {} and roles {}", none(&groups), none(&roles)))?,
     }
-    close(&client).await
+    close(&client).await?;
+    check_access_ended(&RemainingAccess::of_former_member(user, &services), &name, "changed")
+}
+
+/// The cluster cannot tell a leaver's copy of a secret from a job's, so ending it is left to the administrator.
+fn check_access_ended(remaining: &RemainingAccess, name: &str, done: &str) -> Result<(), Failure> {
+    match remaining.error(name) {
+        Some(why) => Err(Failure::new(format!("the user is {done}, but {why}")).partial()),
+        None => Ok(()),
+    }
 }
 
 /// What a user keeps of the groups that are not among its new `groups`.
@@ -417,13 +429,14 @@ async fn revoke(to: &ConnectArgs, name: &str, json: bool) -> Result<(), Failure>
     for warning in remaining.warnings(name) {
         output::warning(&Failure::new(warning));
     }
-    let RemainingAccess { service_users, other_users, .. } = remaining;
+    let RemainingAccess { service_users, other_users, .. } = &remaining;
     output::done(
         json,
         json!({ "name": name, "revoked": true, "service_users": service_users, "other_users": other_users }),
         format!("revoked user {name}; this takes effect on every node within a second"),
     )?;
-    close(&client).await
+    close(&client).await?;
+    check_access_ended(&remaining, name, "revoked")
 }
 
 async fn readmit(to: &ConnectArgs, name: &str, json: bool) -> Result<(), Failure> {

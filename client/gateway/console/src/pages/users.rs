@@ -114,21 +114,33 @@ pub(crate) async fn change(
 ) -> Redirect {
     let done = match action {
         Action::Revoke => revoke(&fs, &name).await,
-        Action::Readmit => fs.client().readmit_user(&name).await.map(|()| format!("User {name} may sign in again.")),
+        Action::Readmit => match fs.client().readmit_user(&name).await {
+            Ok(()) => Ok(format!("User {name} may sign in again.")),
+            Err(error) => Err(error.into()),
+        },
     };
     viewer.after(done, USERS)
 }
 
-async fn revoke(fs: &Fs, name: &str) -> weft_client::Result<String> {
+async fn revoke(fs: &Fs, name: &str) -> Result<String> {
     let remaining = Box::pin(fs.client().remaining_access(name)).await;
     fs.client().revoke_user(name).await?;
 
     let mut sentences = vec![format!("User {name} is revoked")];
-    match remaining {
-        Ok(remaining) => sentences.extend(remaining.warnings(name)),
-        Err(error) => sentences.push(format!("Their service users could not be listed: {error}")),
-    }
-    Ok(format!("{}.", sentences.join(". ")))
+    let has_ended = match remaining {
+        Ok(remaining) => {
+            sentences.extend(remaining.error(name));
+            sentences.extend(remaining.warnings(name));
+            remaining.held_secrets.is_empty()
+        }
+        Err(error) => {
+            sentences.push(format!("Their service users could not be listed: {error}"));
+            false
+        }
+    };
+
+    let text = format!("{}.", sentences.join(". "));
+    if has_ended { Ok(text) } else { Err(Error::new(StatusCode::CONFLICT, text)) }
 }
 
 fn matches(wanted: &str, user: &weft_client::User, account: Option<&Account>) -> bool {
