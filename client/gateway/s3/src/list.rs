@@ -1,14 +1,17 @@
 //! Listing keys in order. A directory sorts as if its name ended in `/`, so `a-b` and `a.txt` come before `a/b`.
+//!
+//! A listing that would be incomplete fails, since a client takes a key that is not listed for deleted.
 
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
-use s3s::{S3ErrorCode, S3Result, s3_error};
+use http::StatusCode;
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 use weft_client::{Attr, Dirent, Kind, Name};
 
 use crate::bucket::Bucket;
-use crate::error::OrS3;
+use crate::error::{OrS3, custom};
 use crate::key::{Key, UPLOADS};
 use crate::prefix::has_files;
 
@@ -31,6 +34,8 @@ pub(crate) enum Node<T> {
 /// Some entries of a directory, in the order of their names.
 pub(crate) struct Page<T> {
     entries: Vec<(String, Node<T>)>,
+    /// The names that are not UTF-8, converted lossily.
+    misnamed: Vec<String>,
     /// The last name that was read, if there are more.
     next: Option<Vec<u8>>,
 }
@@ -64,16 +69,21 @@ struct Cursor<T> {
     dir: String,
     /// By key. A directory waits here until the names that sort before its key have been read.
     pending: BTreeMap<String, Node<T>>,
+    /// The paths that were read and can be no keys.
+    misnamed: Vec<String>,
     after: Option<Vec<u8>>,
     end: bool,
 }
 
 impl<T: Send + Sync> Cursor<T> {
+    fn new(dir: String, after: Option<Vec<u8>>, end: bool) -> Cursor<T> {
+        Cursor { dir, pending: BTreeMap::new(), misnamed: Vec::new(), after, end }
+    }
+
     /// Starts at the entries that may hold keys from `from` on.
     async fn open(tree: &impl Tree<Info = T>, dir: String, from: &str) -> S3Result<Cursor<T>> {
         let start = from.strip_prefix(&dir).and_then(|rest| rest.split('/').next()).unwrap_or_default();
-        let mut cursor =
-            Cursor { dir, pending: BTreeMap::new(), after: (!start.is_empty()).then(|| start.into()), end: false };
+        let mut cursor = Cursor::new(dir, (!start.is_empty()).then(|| start.into()), false);
 
         // The name itself is not in a page that begins after it, and neither are directories with a shorter name.
         let shorter = start.char_indices().filter(|(_, letter)| *letter < '/').map(|(at, _)| &start[..at]);
@@ -99,8 +109,9 @@ impl<T: Send + Sync> Cursor<T> {
                 return Ok(self.pending.pop_first());
             }
 
-            let Page { entries, next } = tree.page(&self.dir, self.after.as_deref(), limit).await?;
+            let Page { entries, misnamed, next } = tree.page(&self.dir, self.after.as_deref(), limit).await?;
             entries.into_iter().for_each(|(name, node)| self.add(&name, node));
+            self.misnamed.extend(misnamed.iter().map(|name| format!("{}{name}", self.dir)));
             self.end = next.is_none();
             self.after = next;
         }
@@ -134,7 +145,11 @@ pub(crate) async fn list<T: Send + Sync>(tree: &impl Tree<Info = T>, query: &Que
         let Some((key, node)) = next.take() else {
             let Some(cursor) = stack.last_mut() else { break };
             let read = cursor.next(tree, (query.limit + 1 - items.len()).max(MIN_PAGE)).await;
-            next = if cursor.dir == top { read? } else { unless_denied(read)?.flatten() };
+            next = if cursor.dir == top { read? } else { require_readable(&cursor.dir, read)?.flatten() };
+            if let Some(path) = cursor.misnamed.drain(..).find(|path| path.starts_with(query.prefix)) {
+                return Err(not_utf8(&path));
+            }
+
             match &next {
                 Some((key, _)) if key.as_str() > query.prefix && !key.starts_with(query.prefix) => break,
                 Some(_) => {}
@@ -154,7 +169,7 @@ pub(crate) async fn list<T: Send + Sync>(tree: &impl Tree<Info = T>, query: &Que
             (Node::File(info), None) if wanted => items.push((key, Some(info))),
             (Node::Directory { info, empty, .. }, None) => {
                 if !empty && (key.as_str() >= from || from.starts_with(&key)) {
-                    stack.extend(unless_denied(Cursor::open(tree, key.clone(), from).await)?);
+                    stack.extend(require_readable(&key, Cursor::open(tree, key.clone(), from).await)?);
                 }
                 if wanted && tree.is_object(&key, &info).await? {
                     items.push((key, Some(info)));
@@ -169,7 +184,8 @@ pub(crate) async fn list<T: Send + Sync>(tree: &impl Tree<Info = T>, query: &Que
     Ok(Listing { items, truncated })
 }
 
-/// Whether there is a key at or below an entry. A directory that the user may not read counts as one.
+/// Whether there is a key at or below an entry. A directory that the user may not read counts as one, and so does a
+/// name that is not UTF-8.
 fn has_key<'a, T: Send + Sync>(
     tree: &'a impl Tree<Info = T>,
     path: &'a str,
@@ -177,10 +193,11 @@ fn has_key<'a, T: Send + Sync>(
 ) -> BoxFuture<'a, S3Result<bool>> {
     Box::pin(async move {
         let Node::Directory { info, empty, has_files: false } = node else { return Ok(true) };
-        let mut cursor = Cursor { dir: path.into(), pending: BTreeMap::new(), after: None, end: *empty };
+        let mut cursor = Cursor::new(path.into(), None, *empty);
         loop {
             match unless_denied(cursor.next(tree, PROBE_PAGE).await)? {
                 None => return Ok(true),
+                Some(_) if !cursor.misnamed.is_empty() => return Ok(true),
                 Some(None) => return tree.is_object(path, info).await,
                 Some(Some((key, node))) if has_key(tree, &key, &node).await? => return Ok(true),
                 Some(Some(_)) => {}
@@ -189,7 +206,25 @@ fn has_key<'a, T: Send + Sync>(
     })
 }
 
-/// One directory that the user may not read must not fail the listing of those around it.
+/// Fails for a directory that the user may not read. `None` if that is one of Weft's own, which hold no user's objects.
+fn require_readable<T>(dir: &str, read: S3Result<T>) -> S3Result<Option<T>> {
+    let is_bookkeeping = |name: &str| name.starts_with(".weft-") || BOOKKEEPING.contains(&name);
+    let read = unless_denied(read)?;
+    if read.is_none() && !dir.split('/').any(is_bookkeeping) {
+        let remedy = "use a narrower prefix, or the delimiter `/`";
+        return Err(s3_error!(
+            AccessDenied,
+            "the listing would be incomplete, since you may not read {dir:?}: {remedy}"
+        ));
+    }
+    Ok(read)
+}
+
+fn not_utf8(path: &str) -> S3Error {
+    let why = format!("the listing would be incomplete, since the name of {path:?} is not UTF-8: rename it on a mount");
+    custom(StatusCode::CONFLICT, "NameNotUtf8", why)
+}
+
 fn unless_denied<T>(result: S3Result<T>) -> S3Result<Option<T>> {
     match result {
         Err(error) if *error.code() == S3ErrorCode::AccessDenied => Ok(None),
@@ -197,6 +232,8 @@ fn unless_denied<T>(result: S3Result<T>) -> S3Result<Option<T>> {
     }
 }
 
+/// The state of Kafka gateways, and a release's unfinished versions and dependents. Parts of them are private.
+const BOOKKEEPING: [&str; 3] = [".@kafka", ".staging", ".dependents"];
 /// Many entries may be skipped, or stand for one common prefix.
 const MIN_PAGE: usize = if cfg!(test) { 1 } else { 100 };
 /// The first entry nearly always leads to a key.
@@ -207,7 +244,7 @@ impl Tree for Bucket {
     type Info = Attr;
 
     async fn page(&self, dir: &str, after: Option<&[u8]>, limit: usize) -> S3Result<Page<Attr>> {
-        let nothing = Page { entries: Vec::new(), next: None };
+        let nothing = Page { entries: Vec::new(), misnamed: Vec::new(), next: None };
         let Some(resolved) = self.fs.locate(dir).await.found()? else { return Ok(nothing) };
         let start = after.and_then(name_not_after);
         let listed = resolved.volume.readdir(self.fs.cred(), resolved.found.ino, start, limit as u32, true);
@@ -215,9 +252,13 @@ impl Tree for Bucket {
 
         let next = listing.entries.last().filter(|_| !listing.end).map(|last| last.name.as_bytes().to_vec());
         let mut entries = Vec::with_capacity(listing.entries.len());
+        let mut misnamed = Vec::new();
         for entry in listing.entries {
-            let Ok(name) = str::from_utf8(entry.name.as_bytes()) else { continue };
             let Dirent::Inode { .. } = entry.dirent else { continue };
+            let Ok(name) = str::from_utf8(entry.name.as_bytes()) else {
+                misnamed.push(String::from_utf8_lossy(entry.name.as_bytes()).into_owned());
+                continue;
+            };
             let attr = entry.attr.ok_or_else(|| s3_error!(AccessDenied))?;
 
             let node = match attr.kind {
@@ -229,7 +270,7 @@ impl Tree for Bucket {
             };
             entries.extend(node.map(|node| (name.to_string(), node)));
         }
-        Ok(Page { entries, next })
+        Ok(Page { entries, misnamed, next })
     }
 
     async fn lookup(&self, path: &str, follow: bool) -> S3Result<Option<Node<Attr>>> {
@@ -304,7 +345,11 @@ mod tests {
             let names = names.into_iter().filter(|name| !name.is_empty() && Some(name.as_bytes()) > after).take(limit);
             let entries: Vec<_> =
                 names.map(|name| (name.to_string(), self.node(&format!("{dir}{name}")).unwrap())).collect();
-            Ok(Page { next: entries.get(limit - 1).map(|(name, _)| name.clone().into()), entries })
+            Ok(Page {
+                next: entries.get(limit - 1).map(|(name, _)| name.clone().into()),
+                entries,
+                misnamed: Vec::new(),
+            })
         }
 
         async fn lookup(&self, path: &str, _: bool) -> S3Result<Option<Node<()>>> {

@@ -75,7 +75,15 @@ def test_a_user_has_the_same_rights_as_on_a_mount(ada, gateway, s3, bucket, moun
             outcomes.add((readable, writable, removable))
     assert len(outcomes) == 6
     assert (mounted / "777-600-/put").stat().st_uid == 1000
-    assert not [name for name in keys(user, bucket) if name.startswith(("700", "711", "733"))]
+    with pytest.raises(user.exceptions.ClientError, match='AccessDenied.*may not read "700-600-/"'):
+        keys(user, bucket)
+    assert len(user.list_objects_v2(Bucket=bucket, Delimiter="/")["CommonPrefixes"]) == 28
+
+    (groups := mounted / "streams/.@kafka/groups").mkdir(0o700, parents=True)
+    (groups / "g.json").touch()
+    (mounted / "streams/f").touch()
+    assert keys(user, bucket, Prefix="streams/") == ["streams/f"]
+
     mounted.parent.chmod(0o755)
     assert status(user.create_bucket, Bucket="not-allowed") == 403
 
@@ -155,7 +163,8 @@ def test_a_policy_holds(gateway, tmp_path):
     for call in (intern.get_object_tagging, intern.delete_object_tagging, intern.get_object_acl):
         assert status(call, **target) == 403
     assert status(intern.copy_object, Bucket="guarded", Key="out", CopySource=target) == 403
-    assert keys(intern, "guarded") == ["copy"]
+    assert status(intern.list_objects_v2, Bucket="guarded") == 403
+    assert keys(intern, "guarded", Delimiter="/") == ["copy"]
 
     anna.delete_object(**target)
     assert keys(anna, "guarded") == ["copy"] and "risk" in weft("ls", "/guarded")

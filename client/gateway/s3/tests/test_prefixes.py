@@ -52,6 +52,17 @@ def test_concurrent_changes_agree_with_a_sorted_map(s3, other, bucket, mounted, 
             assert {f"{path.relative_to(mounted)}/" for path in mounted.rglob("*") if path.is_dir()} == directories
 
 
+def test_a_name_that_is_not_utf8_fails_only_the_listings_that_would_lack_it(s3, bucket, mounted):
+    s3.put_object(Bucket=bucket, Key="a/good")
+    (misnamed := mounted / os.fsdecode(b"a/bad\xff")).touch()
+
+    for query in ({}, {"Prefix": "a/", "Delimiter": "/"}):
+        with pytest.raises(s3.exceptions.ClientError, match="NameNotUtf8.*a/bad"):
+            keys(s3, bucket, **query)
+    assert prefixes(s3, bucket) == ["a/"] and keys(s3, bucket, Prefix="a/g") == ["a/good"]
+    misnamed.unlink()
+
+
 def test_a_tree_with_markers_is_deleted_in_one_request(s3, bucket, mounted):
     for table in range(8):
         for name in ("", "a=1/", "a=1/b=1/", "a=1/b=1/f", "a=1/b=2/", "a=1/b=2/f"):
