@@ -1,7 +1,7 @@
 //! Keeps an engine from deleting files that a table needs.
 //!
 //! A removal of orphan files compares a listing with the metadata that the engine has. That is safe while files are
-//! young when they join a table. A promotion or a rollback brings in old ones, which a cached table does not name.
+//! young when they join a table. A promotion or a rollback brings in files of any age, which a cached table does not name.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
@@ -21,9 +21,9 @@ use crate::RevisionCache;
 use crate::dir::Dir;
 use crate::error::{Result, visible};
 use crate::governance::now_s;
-use crate::path::{components, join, split};
+use crate::path::{components, join};
 
-/// No removal of orphans takes younger files, and writers delete many, so they are not worth reading all manifests.
+/// Writers delete many younger files. Those are worth reading all manifests only after a promotion or a rollback.
 const MIN_AGE_S: i64 = 3600;
 
 /// The hashes of the paths that a table needs.
@@ -36,12 +36,9 @@ struct Needed {
 /// it is damaged, or cannot be read by the caller.
 pub async fn is_in_use(fs: &Fs, path: &str, cache: &RevisionCache) -> Result<bool> {
     let Some(file) = visible(fs.symlink_metadata(path).await.map_err(Into::into))? else { return Ok(false) };
-    let is_of_catalog = path.ends_with(POINTER) || split(split(path).0).1 == NAMES_DIR;
-    if file.mtime.secs > now_s() - MIN_AGE_S && !is_of_catalog {
-        return Ok(false);
-    }
+    let is_young = file.mtime.secs > now_s() - MIN_AGE_S;
 
-    match Box::pin(find(fs, path, cache)).await {
+    match Box::pin(find(fs, path, is_young, cache)).await {
         Ok(is_needed) => Ok(is_needed),
         Err(Error::Other(error)) if error.is_transient() => Err(error),
         Err(Error::Other(error)) => Err(crate::Error::Denied(format!("an Iceberg table may need this file ({error})"))),
@@ -50,7 +47,7 @@ pub async fn is_in_use(fs: &Fs, path: &str, cache: &RevisionCache) -> Result<boo
     }
 }
 
-async fn find(fs: &Fs, path: &str, cache: &RevisionCache) -> super::Result<bool> {
+async fn find(fs: &Fs, path: &str, is_young: bool, cache: &RevisionCache) -> super::Result<bool> {
     let bucket = Warehouse::within(fs).await?;
     if let Some((namespace, escaped)) = entry_of(path) {
         return Ok(bucket.directory_of(namespace, &unescape(escaped).unwrap_or_default()).await?.is_some());
@@ -79,9 +76,18 @@ async fn find(fs: &Fs, path: &str, cache: &RevisionCache) -> super::Result<bool>
     if path == POINTER {
         return Ok(true);
     }
+    if is_young && !Box::pin(may_have_been_replaced(&dir)).await {
+        return Ok(false);
+    }
 
     let needed = Box::pin(needed(&bucket, &dir, &pointer, &revision, cache)).await?;
     Ok(needed.hashes.contains(&needed.hasher.hash_one(&path)))
+}
+
+/// Whether a promotion, a rollback, a failover or a restore may have changed a table without a commit.
+async fn may_have_been_replaced(dir: &Dir) -> bool {
+    let Ok(history) = dir.volume.slot_history().await else { return true };
+    history.skip.is_some() || history.swaps.is_none_or(|swaps| !swaps.is_empty())
 }
 
 async fn needed(

@@ -235,6 +235,19 @@ def test_a_version_in_a_clone_says_that_its_directory_reads_the_origin(lake):
     weft("dataset", "verify", f"/{name}-clone/one@2")
 
 
+def test_after_a_rollback_s3_keeps_even_the_young_files_that_a_table_needs(lake):
+    name, catalog = lake.warehouse()
+    table = create(catalog, 1)
+    (task,) = table.scan().plan_files()
+    weft("snapshot", "create", f"{name}@before")
+    table.overwrite(rows(2))
+    weft("snapshot", "rollback", f"{name}@before")
+
+    with pytest.raises(OSError, match="needs this file"):
+        table.io.delete(task.file.file_path)
+    assert numbers(catalog.load_table("sales.orders")) == [1]
+
+
 def test_s3_deletes_only_the_old_files_that_a_table_does_not_need(lake):
     name, catalog = lake.warehouse()
     table = create(catalog, 1)
