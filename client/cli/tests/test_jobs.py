@@ -191,7 +191,7 @@ def test_a_revoked_key_does_not_come_back(issuer, gateway, binding):
     assert assume(sts, issuer.token())["AccessKeyId"] != revoked
 
 
-def test_many_pods_share_keys_that_end_with_the_binding(issuer, gateway, binding):
+def test_many_pods_share_keys_that_end_with_the_binding(issuer, gateway, binding, tmp_path):
     sts = sts_client(gateway)
     token = issuer.token()
     with pytest.raises(botocore.exceptions.ClientError, match="bound to user trainer"):
@@ -201,8 +201,19 @@ def test_many_pods_share_keys_that_end_with_the_binding(issuer, gateway, binding
         keys = list(pool.map(lambda _: assume(sts, token), range(48)))
     assert len({key["AccessKeyId"] for key in keys}) == len({key["Expiration"] for key in keys})
 
+    job = {"PATH": os.environ["PATH"], "HOME": str(tmp_path)}
+    (tmp_path / "token").write_text(token)
+    weft("login", gateway["ui"], "--token-file", tmp_path / "token", env=job)
+    try:
+        made = json.loads(weft("key", "create", "--json", env=job))["access_key"]
+    finally:
+        weft("logout", env=job)
+    given = json.loads(weft("key", "create", "--user", "trainer", "--json"))["access_key"]
+
     key = assume(sts, token)
     weft("user", "unbind", *binding)
+    left = weft("key", "list", "--json")
+    assert given in left and made not in left
     assert json.loads(weft("user", "bindings", "--json")) == []
     with pytest.raises(botocore.exceptions.ClientError, match="no service user is bound"):
         assume(sts, token)

@@ -118,6 +118,10 @@ impl Keys<'_> {
                 inherited = self.sign_in_ends(&origin)?;
             }
         }
+        if self.is_service() && terms.parent.is_none() {
+            terms.parent = job_bindings::any_of(self.view, key.user).map_err(failed)?;
+        }
+
         let service_end = self.is_service().then_some(self.now + SERVICE_KEY_S);
         terms.expires = [wanted, ask.not_after, default_end, inherited, service_end].into_iter().flatten().min();
         if terms.has_expired(self.now) {

@@ -45,6 +45,12 @@ pub(super) async fn unbind(
     let user = bound.map(|(_, user)| user).filter(|user| user.principal.name == wire.user);
     let user = user.ok_or_else(|| invalid("the user has no such binding: see `weft user bindings`"))?;
 
+    // The binding goes last, so that an interrupted request can be repeated.
+    let made = group.read_local(|view| job_bindings::keys_made_by(view, user.principal.id))?;
+    for id in made {
+        leader.propose(group, SiteCommand::Key(KeyCommand::Revoke { id })).await?;
+    }
+
     leader.propose(group, SiteCommand::Key(KeyCommand::Unbind { id: identity.id() })).await?;
     leader.note(group, by, act("job unbound", &identity, &user)).await
 }

@@ -26,8 +26,8 @@ pub(super) async fn unbind(to: &ConnectArgs, args: &BindingArgs, json: bool) -> 
 
     client.unbind_job(name, job.clone()).await.doing(format!("unbind the job from user {name}"))?;
     let text = format!(
-        "{job} no longer acts as user {name}; its credentials end within an hour, and keys from `weft key create` a day \
-         later. `weft user revoke {name}` ends them now"
+        "{job} no longer acts as user {name}; the keys that the user made itself are revoked, and the job's \
+         credentials end within an hour. `weft user revoke {name}` ends those now"
     );
     output::done(json, describe(name, &job), text)?;
     close(&client).await

@@ -106,6 +106,32 @@ pub fn all(view: &dyn View) -> Result<Vec<JobBinding>, ViewError> {
     table(view, &keys::site_job_binding(0))
 }
 
+/// The id of one of a user's bindings. The keys that the user makes itself get it as their parent, since a credential
+/// does not say which job it was given to.
+///
+/// # Errors
+/// As [`find`].
+pub fn any_of(view: &dyn View, user: PrincipalId) -> Result<Option<u64>, ViewError> {
+    Ok(all(view)?.iter().find(|binding| binding.user == user).map(|binding| binding.identity.id()))
+}
+
+/// The keys that a user has made itself while it had a binding. Any of its jobs may hold them.
+///
+/// # Errors
+/// As [`find`].
+pub fn keys_made_by(view: &dyn View, user: PrincipalId) -> Result<Vec<u64>, ViewError> {
+    let mut made = Vec::new();
+    for terms in key_terms::all(view)? {
+        if !terms.is_session
+            && let Some(parent) = terms.parent
+            && by_id(view, parent)?.is_some_and(|binding| binding.user == user)
+        {
+            made.push(terms.id);
+        }
+    }
+    Ok(made)
+}
+
 /// When a key that is asked for now expires, in Unix seconds. Times are rounded down, so that the many pods of a job share
 /// a few keys. At least three quarters of the lifetime remain.
 pub fn key_expiry(now: i64, lifetime_s: u32) -> i64 {
