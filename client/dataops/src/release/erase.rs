@@ -89,6 +89,15 @@ pub struct Erasure {
 }
 
 impl ErasePlan {
+    /// Whether copies of its files may stay readable. Below feature level 12 that is never ruled out, so there only a
+    /// snapshot, pin or clone that has the version counts.
+    pub fn has_failed(&self) -> bool {
+        if self.is_lasting {
+            return !self.incomplete.is_empty();
+        }
+        self.holders.iter().any(|each| matches!(each.kind, HolderKind::Snapshot | HolderKind::Pin | HolderKind::Clone))
+    }
+
     pub(super) fn leave(&mut self, warning: String) {
         if !self.incomplete.contains(&warning) {
             self.warnings.push(warning.clone());
@@ -630,5 +639,25 @@ pub(super) fn permitted<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.refusal() == Some(&Refusal::Denied) => Ok(None),
         result => result.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_erasure_that_does_not_last_fails_if_a_snapshot_has_the_version() {
+        let mut plan = ErasePlan::default();
+        plan.leave("its copies stay readable".into());
+        plan.holders.push(Holder { kind: HolderKind::Input, name: "/raw@1".into() });
+        assert!(!plan.has_failed());
+
+        plan.holders.push(Holder { kind: HolderKind::Snapshot, name: "v@night".into() });
+        assert!(plan.has_failed());
+
+        plan.is_lasting = true;
+        plan.incomplete.clear();
+        assert!(!plan.has_failed());
     }
 }

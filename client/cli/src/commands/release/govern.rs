@@ -81,7 +81,7 @@ pub(super) async fn erase(
     shown["complete"] = json!(plan.incomplete.is_empty());
     print(json, &shown, || erasure(&plan, if reason.is_some() { "erased" } else { "would erase" }))?;
 
-    if reason.is_some() && plan.is_lasting && !plan.incomplete.is_empty() {
+    if reason.is_some() && plan.has_failed() {
         let what = format!("the erasure of {}@{version} is incomplete: copies may stay readable", plain(&plan.path));
         return Err(Failure::new(what).hint("resolve the warnings above, and erase it again"));
     }
