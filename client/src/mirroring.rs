@@ -110,8 +110,19 @@ impl Volume {
             }
         }
 
+        self.follow_source(&state, site, source, options.policy).await
+    }
+
+    /// Leaves it as it is whether the volume carries named snapshots.
+    async fn follow_source(
+        &self,
+        state: &MirrorState,
+        site: &PeerSite,
+        source: &str,
+        policy: MirrorPolicy,
+    ) -> Result<Name, Error> {
         // A volume that was a mirror, or has mirrors, is not empty.
-        let prefix = if state == MirrorState::default() { "mirror-empty" } else { "unsent" };
+        let prefix = if *state == MirrorState::default() { "mirror-empty" } else { "unsent" };
         let token = self.new_mirror_token();
         let keep = Name::parse(snapshot_name(prefix, self.client.shared.parts.clock.now(), token).into_bytes())?;
 
@@ -120,7 +131,7 @@ impl Volume {
             site: site.site,
             site_name: site.name.clone(),
             volume: source.into(),
-            terms: options.policy,
+            terms: policy,
             keep: keep.clone(),
         };
         self.configure_mirror(follow).await?;
@@ -130,6 +141,7 @@ impl Volume {
     /// Makes a former source a mirror of its promoted destination. `source` chooses among several. Superuser only.
     ///
     /// A promoted volume is reversed only if `source` is given, because the call may have been meant for the other site.
+    /// It carries named snapshots if `options` say so, or if it or one of its mirrors did.
     ///
     /// # Errors
     /// The source is not clear, or as [`Volume::start_mirror`].
@@ -138,13 +150,17 @@ impl Volume {
         source: Option<&RemoteVolume>,
         options: MirrorOptions,
     ) -> Result<Reversed, MirrorError> {
-        let source = reverse_source(&self.mirror_state(&Cred::root()).await?, source)?;
+        let state = self.mirror_state(&Cred::root()).await?;
+        let source = reverse_source(&state, source)?;
         let map = self.client.refresh_map().await?;
         let Some(site) = map.peers.iter().find(|peer| peer.name == source.site) else {
             return Err(MirrorError::UnknownSite(source.site));
         };
 
-        let unsent = self.start_mirror(site, &source.volume, options).await?;
+        if options.snapshots {
+            self.configure_mirror(MirrorOp::CarrySnapshots { on: true }).await?;
+        }
+        let unsent = self.follow_source(&state, site, &source.volume, options.policy).await?;
         Ok(Reversed { source, unsent })
     }
 

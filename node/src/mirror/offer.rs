@@ -110,6 +110,10 @@ impl Mirrors {
                 return Err(self.why_empty(group, volume, target).await?);
             }
         }
+        if wants_named && follows.is_none() {
+            Box::pin(note_carrying(group, volume.id)).await?;
+        }
+
         let after = base.as_ref().map(|base| base.epoch).unwrap_or_default();
         let first_named = || -> Result<Option<Snapshot>, Refusal> {
             let named = if wants_named { group.read_local(|view| named::all(view, volume.id))? } else { Vec::new() };
@@ -164,4 +168,18 @@ impl Mirrors {
         let base = base.unwrap_or_default();
         Ok(Offered { volume: volume.id, base, latest: newest, name: latest.name, bytes: latest.bytes })
     }
+}
+
+/// Has a source carry named snapshots once it is reversed, as its mirror does now.
+async fn note_carrying(group: &Group, volume: VolumeId) -> Result<(), Refusal> {
+    if group.read_local(|view| named::carried(view, volume))?.is_some() {
+        return Ok(());
+    }
+
+    // A read-only cluster refuses it and still serves its mirrors. The next poll tries again.
+    let op = Op::Mirror(mirror::MirrorOp::CarrySnapshots { on: true });
+    if let Err(refusal) = group.propose(None, Command::Op { volume, op }).await {
+        tracing::debug!(%refusal, "cannot record that a mirror carries named snapshots");
+    }
+    Ok(())
 }

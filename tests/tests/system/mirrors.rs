@@ -199,9 +199,9 @@ fn a_mirror_catches_up_before_it_waits_for_its_interval() {
     south.shell().run("weft mirror create --from north:v --to v --snapshots --every 1h --wait");
     assert_eq!(south.weft(&["cat", "/v/.snapshot/s2/f", "/v/f"]), "2\n3\n");
 
-    south.shell().run("weft mirror promote v; echo 4 | weft put - /v/f");
+    south.shell().run("weft mirror promote v; echo 4 | weft put - /v/f; weft snapshot create v@s4");
     north.shell().run("weft mirror reverse v --every 1h --wait");
-    assert_eq!(north.weft(&["cat", "/v/f"]), "4\n");
+    assert_eq!(north.weft(&["cat", "/v/.snapshot/s4/f", "/v/f"]), "4\n4\n");
 
     waits_end_without_a_source(&north, &south);
 }

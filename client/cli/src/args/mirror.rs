@@ -166,7 +166,8 @@ unless a clone keeps that version.")]
         /// Do not create a junction for the clone
         #[arg(long, conflicts_with = "at", requires = "clone")]
         no_junction: bool,
-        /// Also carry the named snapshots that the new source has taken since they last agreed
+        /// Also carry the named snapshots that the new source has taken since they last agreed. This is the default if
+        /// the mirror carried them before
         #[arg(long)]
         snapshots: bool,
         #[command(flatten)]

@@ -23,6 +23,7 @@ const MAX_CHANGED: usize = 64;
 pub type Listed = (u64, bool);
 
 /// The epochs of the snapshots that a destination has from its source; `None` unless it carries them.
+/// A source has the record too once a mirror has asked for them, so that a reversal goes on carrying them.
 ///
 /// # Errors
 /// The store failed.
