@@ -13,10 +13,11 @@ use bytes::Bytes;
 use weft_core::governance::erasures::Erasure;
 use weft_core::ids::{SiteId, SpaceId};
 use weft_core::image::Part;
-use weft_core::image::amend::{self, LaterState, Withdrawn};
+use weft_core::image::amend::{self, Attached, LaterState, Withdrawn};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::restrictions;
 use weft_core::namespace::inode::ExtentBody;
+use weft_core::namespace::labels::Guard;
 use weft_core::namespace::restrictions::Restriction;
 use weft_core::view::{Changes, View, ViewError};
 
@@ -39,6 +40,8 @@ pub struct Amended {
     pub skipped: Vec<String>,
     /// What they have taken away.
     pub withdrawn: Withdrawn,
+    /// Their changes of policies that may take access away, and that a restore does not repeat.
+    pub reopened: BTreeSet<String>,
     /// The feature level that the amendments need.
     pub(crate) level: FeatureLevel,
 }
@@ -69,6 +72,8 @@ pub(crate) struct Amender {
     /// The same for evidence.
     evidence: Option<(String, BTreeMap<Bytes, Bytes>)>,
     covered: BTreeSet<SpaceId>,
+    /// The spaces in which a later backup has policies.
+    governed: BTreeSet<SpaceId>,
     /// The spaces whose own damage keeps an erasure from being applied, each with the object. They are not read.
     closed: BTreeMap<SpaceId, String>,
 }
@@ -145,6 +150,7 @@ impl Amender {
             opened: None,
             evidence: None,
             covered: BTreeSet::new(),
+            governed: BTreeSet::new(),
             closed: BTreeMap::new(),
         })
     }
@@ -164,6 +170,13 @@ impl Amender {
         self.cover_one(Part::Cluster.space())?;
         self.cover_one(space)?;
         self.closed.get(&space).map_or(Ok(()), |object| Err(Error::Damaged(object.clone())))
+    }
+
+    /// Whether a space may have policies, in this backup or in a later one.
+    pub(crate) fn is_governed(&mut self, space: SpaceId) -> Result<bool> {
+        self.cover(space)?;
+        let is_guarded = damage(self.image.ask(space, |view| Guard::exists(view, space)))?.unwrap_or(true);
+        Ok(is_guarded || self.governed.contains(&space))
     }
 
     /// Takes damage in the amended backup for the loss of the space that has it.
@@ -253,11 +266,35 @@ impl Amender {
     fn apply_space(&mut self, later: &Later, space: SpaceId) -> Result<()> {
         let list = self.read(later, space, |view| restrictions::all(view, space))?;
         let foreign = self.read(later, space, |view| restrictions::foreign_policies(view, space))?;
+        let attached = self.read(later, space, |view| amend::attachments(view, space))?;
         let amended = self.image.amend(space, |out| {
             restrictions::note_foreign(out, space, &foreign)?;
             amend::restrict(out, space, &list)
         });
-        self.close_if_damaged(amended)
+        let compared = amended.and_then(|()| self.note_attached(space, &attached));
+        self.close_if_damaged(compared)
+    }
+
+    /// Notes those of a later backup's attachments that this one's volumes lack.
+    fn note_attached(&mut self, space: SpaceId, later: &BTreeSet<Attached>) -> Result<()> {
+        if later.is_empty() {
+            return Ok(());
+        }
+
+        self.governed.insert(space);
+        if !self.has_revocations {
+            return Ok(());
+        }
+
+        let earlier = self.image.ask(space, |view| amend::attachments(view, space))?;
+        for Attached { policy, slot, path, .. } in later.difference(&earlier) {
+            let volume = self.image.volumes().iter().find(|volume| volume.space == space && volume.slot == *slot);
+            if let Some(volume) = volume {
+                let change = format!("policy {policy} was attached to /{path} in volume {}", volume.name);
+                self.amended.reopened.insert(change);
+            }
+        }
+        Ok(())
     }
 
     fn apply_cluster(&mut self, later: &Later) -> Result<()> {
@@ -265,6 +302,8 @@ impl Amender {
         let state = self.read(later, space, LaterState::read)?;
         if self.has_revocations {
             self.image.amend(space, |out| state.revoke(out, &mut self.amended.withdrawn))?;
+            let tightened = self.image.ask(space, |view| state.tightened(view))?;
+            self.amended.reopened.extend(tightened.iter().map(|policy| format!("policy {policy} got other rules")));
         }
 
         let mut result = Ok(());

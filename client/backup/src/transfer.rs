@@ -26,6 +26,7 @@ pub struct Transfer {
     limiter: RateLimiter,
     pub(crate) skips_unreadable: bool,
     pub(crate) skips_damaged: bool,
+    pub(crate) accepts_older_policies: bool,
     damaged: Mutex<BTreeSet<PathBuf>>,
 }
 
@@ -52,6 +53,12 @@ impl Transfer {
     #[must_use]
     pub fn skipping_damaged(self, skips_damaged: bool) -> Transfer {
         Transfer { skips_damaged, ..self }
+    }
+
+    /// Whether to restore a backup although a later one has attached or tightened policies.
+    #[must_use]
+    pub fn accepting_older_policies(self, accepts_older_policies: bool) -> Transfer {
+        Transfer { accepts_older_policies, ..self }
     }
 
     /// The files that commands have found to lack data, also if they then failed. A directory stands for all that may

@@ -4,7 +4,7 @@
 
 pub(crate) mod image;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
@@ -16,9 +16,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use weft_client::{SetAttr, SetTime, local_tree};
+use weft_core::access::{Acl, Who};
 use weft_core::ids::{ChunkId, Ino, SpaceId};
 use weft_core::image::browse::Tree;
-use weft_core::namespace::inode::{Extent, ExtentBody, Inode, Kind};
+use weft_core::namespace::inode::{Extent, ExtentBody, Kind};
 
 use self::image::Node;
 use crate::amend::{Amended, Amender, Wanted};
@@ -52,6 +53,7 @@ pub struct Extracted {
 impl Repository {
     /// Copies a file or a tree of a backup into `dir`, with its modes and times. The path may lead through junctions,
     /// aliases and `.snapshot`. Files with the same time and bytes, as from an earlier attempt, are left as they are.
+    /// The copies from a volume with policies are closed to other users.
     /// A damaged file is never written: see [`Transfer::skipping_damaged`] and [`Transfer::damaged_paths`].
     ///
     /// # Errors
@@ -82,6 +84,7 @@ impl Repository {
                 amender,
                 transfer: transfer.clone(),
                 last_chunk: None,
+                governed: BTreeMap::new(),
                 extracted,
             };
 
@@ -105,6 +108,8 @@ struct Job {
     amender: Amender,
     transfer: Arc<Transfer>,
     last_chunk: Option<(ChunkId, Bytes)>,
+    /// The results of [`Amender::is_governed`].
+    governed: BTreeMap<SpaceId, bool>,
     extracted: Extracted,
 }
 
@@ -126,8 +131,13 @@ impl Job {
                 continue;
             }
 
+            let attributes = self.mode_and_time(&node);
+            let Some(attributes) = self.unless_damaged(attributes, &to)? else { continue };
             if local_tree::create_directory(&to).map_err(Error::at(&to))? {
-                made.push((to.clone(), mode_and_time(&node.inode)));
+                // Its own mode may forbid writing, so that comes last. It must be no more open until then.
+                let mode = attributes.mode.map(|mode| (mode & 0o055) | 0o700);
+                local_tree::set_attributes(&to, &SetAttr { mode, ..SetAttr::default() }).map_err(Error::at(&to))?;
+                made.push((to.clone(), attributes));
             }
             if node.ino == Ino::ROOT && !roots.insert((node.space, node.tree)) {
                 continue;
@@ -235,8 +245,25 @@ impl Job {
         }
 
         file.set_len(node.inode.size).map_err(Error::at(to))?;
-        local_tree::set_attributes(temporary.path(), &mode_and_time(&node.inode)).map_err(Error::at(to))?;
+        local_tree::set_attributes(temporary.path(), &self.mode_and_time(node)?).map_err(Error::at(to))?;
         temporary.persist_noclobber(to).map(drop).map_err(|failed| Error::at(to)(failed.error))
+    }
+
+    /// The copy has neither ACLs nor policies, so its mode must not admit those whom they exclude.
+    fn mode_and_time(&mut self, node: &Node) -> Result<SetAttr> {
+        let is_governed = match self.governed.get(&node.space) {
+            Some(known) => *known,
+            None => self.amender.is_governed(node.space)?,
+        };
+        self.governed.insert(node.space, is_governed);
+
+        let inode = &node.inode;
+        let mode = match &inode.acl {
+            _ if is_governed => inode.mode & !0o077,
+            Some(acl) => mode_without(acl, inode.mode),
+            None => inode.mode,
+        };
+        Ok(SetAttr { mode: Some(mode), mtime: Some(SetTime::To(inode.mtime)), ..SetAttr::default() })
     }
 
     /// Whether a local file of the right size has the backup's bytes.
@@ -300,6 +327,30 @@ fn in_the_way(path: &Path) -> Error {
     Error::Invalid(format!("{} exists and differs: nothing is replaced, so choose another directory", path.display()))
 }
 
-fn mode_and_time(inode: &Inode) -> SetAttr {
-    SetAttr { mode: Some(inode.mode), mtime: Some(SetTime::To(inode.mtime)), ..SetAttr::default() }
+/// With an ACL, the group bits of `mode` are its mask. Without it, the users that it names count as the group or as others.
+fn mode_without(acl: &Acl, mode: u16) -> u16 {
+    let rights = |who| u16::from(acl.effective(who).unwrap_or(0));
+    let users = acl.users().fold(7, |least, uid| least & rights(Who::User(uid)));
+    let groups = acl.groups().fold(7, |least, gid| least & rights(Who::Group(gid)));
+
+    let group = rights(Who::OwningGroup) & users;
+    let others = mode & users & groups;
+    (mode & !0o077) | (group << 3) | others
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_without_its_acl_admits_no_more_users() {
+        let shared = Acl::from_mode(0o600).with_entry(Who::Group(7), Some(6));
+        assert_eq!(mode_without(&shared, 0o660), 0o600);
+
+        let excluding = Acl::from_mode(0o644).with_entry(Who::User(7), Some(0));
+        assert_eq!(mode_without(&excluding, 0o644), 0o600);
+
+        let open = Acl::from_mode(0o644).with_entry(Who::User(7), Some(6));
+        assert_eq!(mode_without(&open, 0o664), 0o644);
+    }
 }

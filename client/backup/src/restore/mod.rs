@@ -55,7 +55,8 @@ impl Repository {
     ///
     /// # Errors
     /// The cluster is not empty, the caller is not its administrator, or the backup is damaged. Or the cluster has lost
-    /// data that it had received, or cannot say whether it has.
+    /// data that it had received, or cannot say whether it has. Or a later backup has tighter policies: see
+    /// [`Transfer::accepting_older_policies`].
     pub async fn restore(&self, client: &Client, id: &str, transfer: &Transfer) -> Result<Restored> {
         let Sent { source, amended, round } =
             Lock::reading(&self.store, transfer, async || self.send(client, id, transfer).await).await?;
@@ -90,6 +91,14 @@ impl Repository {
         let amender = Amender::new(self, successors, wanted, index.clone())?;
         let left_out = source.losses.lock().spaces.clone();
         let (amendments, amended) = compute(move || amender.cover_all(&left_out)).await?;
+        if !amended.reopened.is_empty() && !transfer.accepts_older_policies {
+            let changes: Vec<&str> = amended.reopened.iter().map(String::as_str).collect();
+            return Err(Error::Invalid(format!(
+                "backup {id} would open data that was closed later: {}. Restore a later backup, or add \
+                 --older-policies and repeat these changes before users get access",
+                changes.join("; ").escape_debug()
+            )));
+        }
 
         let mut image = backup.cluster.clone();
         image.level = image.level.max(amended.level);
@@ -109,7 +118,8 @@ impl Repository {
                 transfer
                     .note("an earlier run has sent the backup, with the erasures and revocations that it could read");
             }
-            return Ok(Sent { source, amended: Amended { skipped: amended.skipped, ..Amended::default() }, round });
+            let amended = Amended { skipped: amended.skipped, reopened: amended.reopened, ..Amended::default() };
+            return Ok(Sent { source, amended, round });
         }
 
         for volume in &backup.cluster.volumes {

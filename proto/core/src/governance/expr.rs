@@ -68,9 +68,22 @@ impl Expr {
     pub(crate) fn literals(&self) -> Vec<(String, bool)> {
         self.0.literals(false)
     }
+
+    /// Whether it admits everyone that `other` does. It compares only their alternatives, so a no may be wrong.
+    pub(crate) fn includes(&self, other: &Expr) -> bool {
+        let own = self.0.alternatives();
+        own.contains(&Node::Public) || other.0.alternatives().iter().all(|term| own.contains(term))
+    }
 }
 
 impl Node {
+    fn alternatives(&self) -> &[Node] {
+        match self {
+            Node::Any(terms) => terms,
+            term => std::slice::from_ref(term),
+        }
+    }
+
     fn names_user(&self, name: &str) -> bool {
         match self {
             Node::Public | Node::Group(_) | Node::Role(_) => false,

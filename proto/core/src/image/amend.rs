@@ -14,8 +14,9 @@ use crate::access::principal::ADMIN;
 use crate::governance::erasures::Erasure;
 use crate::governance::hints::Birth;
 use crate::governance::requests::{AccessRequest, RequestState};
-use crate::governance::{Expr, GOVERNANCE, strict, uncovered};
-use crate::ids::{PrincipalId, SpaceId, TenantId};
+use crate::governance::{Expr, GOVERNANCE, Policy, strict, uncovered};
+use crate::ids::{PrincipalId, SlotId, SpaceId, TenantId};
+use crate::namespace::bindings::Bindings;
 use crate::namespace::labels::Guard;
 use crate::namespace::records;
 use crate::namespace::restrictions::{self, Restriction};
@@ -41,6 +42,18 @@ pub struct Withdrawn {
     pub grants: u64,
     /// The policies that have become strict.
     pub strict: Vec<String>,
+}
+
+/// A policy, and the place where it is attached.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct Attached {
+    /// The policy's name.
+    pub policy: String,
+    /// The slot of the volume.
+    pub slot: SlotId,
+    /// From the volume's root.
+    pub path: String,
 }
 
 /// The records of a later cluster state that amend an earlier one.
@@ -84,13 +97,19 @@ impl LaterState {
         self.narrow_memberships(out, withdrawn)
     }
 
+    /// The policies of an earlier cluster state that may allow more there than they do in this one.
+    pub fn tightened(&self, earlier: &dyn View) -> Result<Vec<String>, ViewError> {
+        let later = governance::rules(&self.0)?;
+        let mut policies = governance::rules(earlier)?.policies;
+        policies.retain(|policy| later.policy(&policy.name).is_some_and(|later| is_tightened(policy, later)));
+        Ok(policies.into_iter().map(|policy| policy.name).collect())
+    }
+
     /// Repeats the changes of groups and roles that take access away.
     fn narrow_memberships(&self, out: &mut Overlay<'_>, withdrawn: &mut Withdrawn) -> Result<(), ViewError> {
         let before = governance::rules(out)?;
         let mut rules = before.clone();
-        let expressions = before.policies.iter().flat_map(|policy| [&policy.read, &policy.write, &policy.approvers]);
-        let mut literals: BTreeSet<(String, bool)> = expressions.flat_map(Expr::literals).collect();
-        literals.extend([ADMIN, GOVERNANCE].map(|role| (format!("r:{role}"), false)));
+        let literals = literals_of(&before.policies);
 
         for mut user in trust::users(out)? {
             let own = &mut user.principal;
@@ -235,9 +254,8 @@ impl LaterState {
 pub fn amending_keys(space: SpaceId) -> Vec<Range<Bytes>> {
     if space != Part::Cluster.space() {
         let restrictions = keys::restriction_summary(space)..keys::restriction_change(space, u64::MAX);
-        let foreign = keys::foreign_policies(space);
-        let after_foreign = Bytes::from([&foreign[..], &[0_u8][..]].concat());
-        return vec![restrictions, foreign..after_foreign];
+        let only = |key: Bytes| key.clone()..Bytes::from([&key[..], &[0_u8][..]].concat());
+        return vec![only(keys::bindings(space)), restrictions, only(keys::foreign_policies(space))];
     }
 
     let samples = [
@@ -251,6 +269,16 @@ pub fn amending_keys(space: SpaceId) -> Vec<Range<Bytes>> {
         keys::site_erasure(0, 0, 0),
     ];
     samples.iter().map(|sample| keys::site_table(sample)).collect()
+}
+
+/// The attachments of a space, from feature level 6 on.
+pub fn attachments(view: &dyn View, space: SpaceId) -> Result<BTreeSet<Attached>, ViewError> {
+    let mut all = BTreeSet::new();
+    for binding in Bindings::of(view, space)?.list {
+        let names: Vec<String> = binding.bound.path.iter().map(ToString::to_string).collect();
+        all.insert(Attached { slot: binding.slot(), policy: binding.bound.policy, path: names.join("/") });
+    }
+    Ok(all)
 }
 
 /// Merges restrictions into the records of a space, and guards it if they have policies.
@@ -269,15 +297,35 @@ pub fn restrict(out: &mut Overlay<'_>, space: SpaceId, list: &[(Birth, Restricti
     Ok(())
 }
 
+/// The groups and roles that decide access, each with whether it is negated.
+pub(super) fn literals_of(policies: &[Policy]) -> BTreeSet<(String, bool)> {
+    let expressions = policies.iter().flat_map(|policy| [&policy.read, &policy.write, &policy.approvers]);
+    let mut literals: BTreeSet<(String, bool)> = expressions.flat_map(Expr::literals).collect();
+    literals.extend([ADMIN, GOVERNANCE].map(|role| (format!("r:{role}"), false)));
+    literals
+}
+
 /// The intersection of two lists of groups or roles. But a name that a policy negates takes access away: it is added,
 /// and stays unless it also gives access.
-fn narrowed(kind: char, earlier: &[String], later: &[String], literals: &BTreeSet<(String, bool)>) -> Vec<String> {
+pub(super) fn narrowed(
+    kind: char,
+    earlier: &[String],
+    later: &[String],
+    literals: &BTreeSet<(String, bool)>,
+) -> Vec<String> {
     let admits = |name: &str| literals.contains(&(format!("{kind}:{name}"), false));
     let excludes = |name: &str| literals.contains(&(format!("{kind}:{name}"), true));
 
     let kept = earlier.iter().filter(|&name| later.contains(name) || (excludes(name) && !admits(name)));
     let added = later.iter().filter(|&name| !earlier.contains(name) && excludes(name));
     kept.chain(added).cloned().collect()
+}
+
+fn is_tightened(earlier: &Policy, later: &Policy) -> bool {
+    let keeps_rights = later.read.includes(&earlier.read)
+        && later.write.includes(&earlier.write)
+        && later.approvers.includes(&earlier.approvers);
+    !later.audit_only && (earlier.audit_only || !keeps_rights)
 }
 
 fn is_revoked(view: &dyn View, id: PrincipalId) -> Result<bool, ViewError> {
@@ -287,7 +335,7 @@ fn is_revoked(view: &dyn View, id: PrincipalId) -> Result<bool, ViewError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::governance::{Grant, Policy, Rules};
+    use crate::governance::{Grant, Rules};
     use crate::namespace::restrictions::Inherited;
 
     #[test]
@@ -315,6 +363,16 @@ mod tests {
         let earlier = ["staff", "risk", "temps"].map(String::from);
         let later = ["staff", "audit", "leavers"].map(String::from);
         assert_eq!(narrowed('g', &earlier, &later, &literals), ["staff", "temps", "leavers"]);
+    }
+
+    #[test]
+    fn a_policy_is_tightened_unless_it_only_gives_access() {
+        let policy = |read: &str, audit_only| Policy { read: read.parse().unwrap(), audit_only, ..Policy::default() };
+        let earlier = policy("g:a | g:b", false);
+        for (read, expected) in [("g:b | g:c | g:a", false), ("p", false), ("g:a", true), ("g:a & g:b", true)] {
+            assert_eq!(is_tightened(&earlier, &policy(read, false)), expected, "{read}");
+        }
+        assert!(is_tightened(&policy("g:a", true), &policy("g:a", false)));
     }
 
     #[test]

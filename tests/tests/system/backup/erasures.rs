@@ -31,6 +31,7 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
 
     shell.fails(&format!("weft backup get $REPO {older} /v/loans/1/rows out"), "erased");
     shell.run(&format!("weft backup get $REPO {older} /v out; test ! -e out/v/loans/1; test -e out/v/loans/2/rows"));
+    assert_eq!(shell.run("find out/v ! -type l -perm /077"), "");
     let damaged = format!("$REPO/backups/{newer}");
     shell.run(&format!("cp {damaged} whole; truncate -s -1 {damaged} $REPO/pages/{newer}"));
 
@@ -64,10 +65,12 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
 
     // The successor's revocations count too.
     shell.run(&format!("cp whole {damaged}"));
-    there.run(&format!("weft key revoke {kept}; weft backup create $REPO"));
+    there.run(&format!("weft key revoke {kept}; weft policy attach risk /w; weft backup create $REPO"));
     let third = cluster.start_beside();
     let last = with_repository(third.shell(), cluster.directory());
-    assert_eq!(last.json(&format!("weft backup restore $REPO {older} --json"))["later"]["revoked_keys"], 2);
+    let restore = format!("weft backup restore $REPO {older}");
+    last.fails(&restore, "policy risk was attached to / in volume w");
+    assert_eq!(last.json(&format!("{restore} --older-policies --json"))["later"]["revoked_keys"], 2);
 }
 
 #[test]

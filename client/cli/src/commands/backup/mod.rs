@@ -46,8 +46,10 @@ pub(crate) async fn run(to: &ConnectArgs, command: BackupCommand, json: bool) ->
             let retention = retention(keep)?;
             prune(&open(&repository).await?, &retention, dry_run, &pace, json).await
         }
-        BackupCommand::Restore { repository, id, skip, pace } => {
-            restore(to, &open(&repository).await?, &id, skipping(&pace, &skip), json).await
+        BackupCommand::Restore { repository, id, older_policies, skip, pace } => {
+            let repository = open(&repository).await?;
+            let transfer = skipping(&pace, &skip).accepting_older_policies(older_policies);
+            restore(to, &repository, &id, transfer, json).await
         }
         BackupCommand::Get { repository, id, path, dir, skip, pace } => {
             get(&open(&repository).await?, &id, &path, &dir, skipping(&pace, &skip), json).await
@@ -339,7 +341,10 @@ async fn restore(
     );
 
     warn_of_unapplied(&restored.amended);
-    let Amended { by, skipped, withdrawn, .. } = &restored.amended;
+    let Amended { by, skipped, withdrawn, reopened, .. } = &restored.amended;
+    for change in reopened {
+        output::warning(&Failure::new(format!("repeat this later change: {}", change.escape_debug())));
+    }
     if !by.is_empty() {
         text += &format!("\napplied the erasures and revocations of the later backup {}", by.join(", "));
         text.extend(withdrawn.versions.iter().map(|version| format!("\n  erased: {}", version.escape_debug())));
@@ -367,6 +372,7 @@ async fn restore(
         "revoked_keys": withdrawn.keys,
         "revoked_grants": withdrawn.grants,
         "made_strict": withdrawn.strict,
+        "reopened": reopened,
     });
     output::done(json, value, text)?;
 
