@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use weft_core::ids::{GroupId, SpaceId};
 use weft_core::image::withdrawals::Withdrawal;
-use weft_core::image::{Description, END, ImageAsk, ImageReply, Part, START, unreplicated};
+use weft_core::image::{Description, END, ImageAsk, ImageReply, Part, START, revivals, unreplicated};
 use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
 use weft_proto::image::{Export, ImageCalls};
@@ -15,6 +15,9 @@ use super::Source;
 use crate::image::Images;
 use crate::meta::Group;
 use crate::mirror::link::unexpected;
+
+/// The most revocations that an error names.
+const MAX_NAMED: usize = 5;
 
 /// The cluster state is last, so the source records an erasure only once it withholds the version.
 pub(super) async fn hand_over(images: &Images, system: &Group, source: &Source) -> Result<(), Refusal> {
@@ -53,6 +56,8 @@ pub(super) async fn check_kept(system: &Group, source: &Source, export: &Export<
         }
     }
 
+    Box::pin(check_access(system, source, export)).await?;
+
     if system.read(unreplicated::erasures).await?.is_empty() {
         return Ok(());
     }
@@ -67,6 +72,38 @@ pub(super) async fn check_kept(system: &Group, source: &Source, export: &Export<
         first.path,
         first.version,
         missing.len()
+    );
+    Err(Refusal::Invalid { why })
+}
+
+/// These revocations are not handed over, so an operator must repeat them.
+async fn check_access(system: &Group, source: &Source, export: &Export<'_, Source>) -> Result<(), Refusal> {
+    let mut theirs: BTreeMap<Bytes, Bytes> = BTreeMap::new();
+    for table in revivals::tables() {
+        theirs.extend(read_table(export, table).await?);
+    }
+
+    let mut revived = Vec::new();
+    for revival in system.read(|view| revivals::find(view, &theirs)).await? {
+        if let Some((key, value)) = &revival.event {
+            let after = Bytes::from([&key[..], &[0_u8][..]].concat());
+            if read_table(export, key.clone()..after).await?.get(key) == Some(value) {
+                continue;
+            }
+        }
+        revived.push(revival.what);
+    }
+
+    let count = revived.len();
+    if count == 0 {
+        return Ok(());
+    }
+
+    revived.truncate(MAX_NAMED);
+    let why = format!(
+        "following site {} would undo the revocation of {} ({count} in all): repeat each there",
+        source.name,
+        revived.join("; ")
     );
     Err(Refusal::Invalid { why })
 }

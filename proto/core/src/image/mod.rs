@@ -20,6 +20,7 @@ mod message;
 pub mod patch;
 mod portable;
 pub mod replicas;
+pub mod revivals;
 pub mod unreplicated;
 pub mod withdrawals;
 

@@ -72,6 +72,7 @@ fn audits_and_erasures_account_for_a_standby() {
     let there = away.shell();
     here.run("weft volume create v; echo 1 >f; weft dataset publish f /v/d; weft user add bob --uids '*' --out bob");
     here.run("weft volume create purged; weft dataset publish f /purged/d");
+    let key = here.json("weft key create --json")["access_key"].as_str().unwrap().to_string();
     follow(&away, &home, "home");
 
     there.run("weft user renew bob --out renewed; weft --credential renewed cat /v/d/1/f");
@@ -81,6 +82,7 @@ fn audits_and_erasures_account_for_a_standby() {
 
     assert!(there.run("weft site failover home 2>&1").contains("repeat the erasures"));
     here.run("weft dataset erase /v/d@1 --reason request; weft user revoke bob");
+    here.run(&format!("weft key revoke {key}"));
     here.run(
         "weft dataset erase /purged/d@1 --reason request; weft volume delete purged --yes --now --discard-releases",
     );
@@ -94,6 +96,8 @@ fn audits_and_erasures_account_for_a_standby() {
     trust_by(&away, &home, "home", &["--standby"]);
     here.fails("weft site standby --from standby --accept-loss --wait", "/d@1 of its volume purged");
     there.run("weft dataset erase /purged/.snapshot/s/d@1 --reason request");
+    here.fails("weft site standby --from standby --wait", &format!("the revocation of key {key}"));
+    there.run(&format!("weft key revoke {key}"));
     here.run("weft site standby --from standby --wait");
     for shell in [&here, &there] {
         shell.fails("weft cat /v/d/1/f", "erased");
