@@ -5,9 +5,9 @@
 
 #![allow(clippy::disallowed_methods, reason = "the simulator copies no local trees")]
 
-use std::fs::{File, Permissions};
+use std::fs::{DirBuilder, File, Permissions};
 use std::io;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT};
@@ -16,7 +16,13 @@ use crate::{SetAttr, SetTime};
 
 /// Creates a directory, or accepts one that exists. Returns whether it is new.
 pub fn create_directory(path: &Path) -> io::Result<bool> {
-    let Err(error) = std::fs::create_dir(path) else { return Ok(true) };
+    create_directory_like(path, 0o777)
+}
+
+/// As [`create_directory`], for the copy of a directory with `mode`. A new one is no more open to other users than
+/// that, and its owner can fill it. The umask applies.
+pub fn create_directory_like(path: &Path, mode: u16) -> io::Result<bool> {
+    let Err(error) = DirBuilder::new().mode(u32::from((mode & 0o777) | 0o700)).create(path) else { return Ok(true) };
 
     match path.symlink_metadata() {
         Ok(found) if found.is_dir() => Ok(false),

@@ -118,10 +118,12 @@ impl Job {
         let copy = self.extracted.path.clone();
         let top = self.find_top();
         let Some(top) = self.unless_damaged(top, &copy)? else { return Ok(self.extracted) };
-        std::fs::create_dir_all(dir).map_err(Error::at(dir))?;
+        // The copy of `/` is `dir` itself.
+        std::fs::create_dir_all(copy.parent().unwrap_or(dir)).map_err(Error::at(dir))?;
 
         let mut left = vec![(top, copy)];
         let mut made = Vec::new();
+        let mut found = Vec::new();
         // A junction may lead to a volume above it.
         let mut roots: BTreeSet<(SpaceId, Tree)> = BTreeSet::new();
         while let Some((node, to)) = left.pop() {
@@ -133,11 +135,14 @@ impl Job {
 
             let attributes = self.mode_and_time(&node);
             let Some(attributes) = self.unless_damaged(attributes, &to)? else { continue };
-            if local_tree::create_directory(&to).map_err(Error::at(&to))? {
-                // Its own mode may forbid writing, so that comes last. It must be no more open until then.
-                let mode = attributes.mode.map(|mode| (mode & 0o055) | 0o700);
-                local_tree::set_attributes(&to, &SetAttr { mode, ..SetAttr::default() }).map_err(Error::at(&to))?;
+            let mode = attributes.mode.unwrap_or(node.inode.mode);
+            if local_tree::create_directory_like(&to, mode).map_err(Error::at(&to))? {
+                // Its own mode may forbid writing, so that comes last.
+                set_mode(&to, mode | 0o700)?;
                 made.push((to.clone(), attributes));
+            } else if to != dir {
+                narrow(&to, mode | 0o700)?;
+                found.push((to.clone(), mode, attributes.mtime));
             }
             if node.ino == Ino::ROOT && !roots.insert((node.space, node.tree)) {
                 continue;
@@ -149,6 +154,14 @@ impl Job {
 
         for (to, attributes) in made.iter().rev() {
             local_tree::set_attributes(to, attributes).map_err(Error::at(to))?;
+        }
+        for (to, mode, mtime) in found.into_iter().rev() {
+            narrow(&to, mode)?;
+            match local_tree::set_attributes(&to, &SetAttr { mtime, ..SetAttr::default() }) {
+                // It belongs to another user, so no earlier attempt has made it.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+                result => result.map_err(Error::at(&to))?,
+            }
         }
         Ok(Extracted { amended: self.amender.amended, ..self.extracted })
     }
@@ -309,6 +322,18 @@ impl Job {
         let data = self.last_chunk.as_ref().map(|(_, data)| data).filter(|data| range.end <= data.len());
         data.map(|data| data.slice(range)).ok_or_else(|| Error::Damaged(format!("chunk {chunk}")))
     }
+}
+
+fn set_mode(path: &Path, mode: u16) -> Result<()> {
+    local_tree::set_attributes(path, &SetAttr { mode: Some(mode), ..SetAttr::default() }).map_err(Error::at(path))
+}
+
+/// Removes the permissions that `mode` lacks from an existing directory. It adds none, since the directory may be the
+/// user's own, and not that of an earlier attempt.
+fn narrow(path: &Path, mode: u16) -> Result<()> {
+    let found = (std::fs::symlink_metadata(path).map_err(Error::at(path))?.mode() & 0o1777) as u16;
+    let narrowed = found & (mode | 0o1000);
+    if narrowed == found { Ok(()) } else { set_mode(path, narrowed) }
 }
 
 fn is_zero(file: &File, range: Range<u64>) -> io::Result<bool> {

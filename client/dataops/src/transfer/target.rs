@@ -104,7 +104,7 @@ impl Target {
 
         let Target::Cluster { volume, parent, name, path } = self else {
             let path = self.path();
-            local_tree::create_directory(path).at(path)?;
+            local_tree::create_directory_like(path, source.mode).at(path)?;
             return Ok((Directory::Local(path.into()), preserved.or(Some(mode_only(source.mode)))));
         };
 

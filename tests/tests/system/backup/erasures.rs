@@ -32,6 +32,8 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
     shell.fails(&format!("weft backup get $REPO {older} /v/loans/1/rows out"), "erased");
     shell.run(&format!("weft backup get $REPO {older} /v out; test ! -e out/v/loans/1; test -e out/v/loans/2/rows"));
     assert_eq!(shell.run("find out/v ! -type l -perm /077"), "");
+    shell.run(&format!("chmod 755 out/v out/v/loans; weft backup get $REPO {older} /v out"));
+    assert_eq!(shell.run("find out/v ! -type l -perm /077"), "", "a repeated get closes the directories that it finds");
     let damaged = format!("$REPO/backups/{newer}");
     shell.run(&format!("cp {damaged} whole; truncate -s -1 {damaged} $REPO/pages/{newer}"));
 
