@@ -103,6 +103,11 @@ impl Image {
         }
     }
 
+    /// `None` for a volume that has no tree yet.
+    pub(super) fn root(&self, id: VolumeId) -> Result<Option<Node>> {
+        self.root_of(|volume| volume.id == id)
+    }
+
     /// Follows a path, and the symbolic links in it. Each volume is also at `/NAME`, unless that is taken, and at
     /// `/NAME@ID`.
     pub(crate) fn resolve(&self, path: &Path) -> Result<Node> {

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use weft_client::{SetAttr, SetTime, local_tree};
 use weft_core::access::{Acl, Who};
-use weft_core::ids::{ChunkId, Ino, SpaceId};
+use weft_core::ids::{ChunkId, Ino, SpaceId, VolumeId};
 use weft_core::image::browse::Tree;
 use weft_core::namespace::inode::{Extent, ExtentBody, Kind};
 
@@ -126,7 +126,14 @@ impl Job {
         let mut found = Vec::new();
         // A junction may lead to a volume above it.
         let mut roots: BTreeSet<(SpaceId, Tree)> = BTreeSet::new();
-        while let Some((node, to)) = left.pop() {
+        let mut volumes = self.wanted_volumes();
+        loop {
+            let next = match left.pop() {
+                None => self.next_unreached(&mut volumes, &roots)?,
+                next => next,
+            };
+            let Some((node, to)) = next else { break };
+
             if node.inode.kind != Kind::Directory {
                 let written = self.write_entry(&node, &to);
                 self.unless_damaged(written, &to)?;
@@ -164,6 +171,32 @@ impl Job {
             }
         }
         Ok(Extracted { amended: self.amender.amended, ..self.extracted })
+    }
+
+    /// The copy of `/` has all live volumes, also those without a junction. The newest first.
+    fn wanted_volumes(&self) -> Vec<VolumeId> {
+        if self.source.parent().is_some() {
+            return Vec::new();
+        }
+        self.amender.image.volumes().iter().filter(|volume| !volume.deleting).map(|volume| volume.id).collect()
+    }
+
+    /// Takes the oldest of `volumes` whose root was not `reached`, and returns that with the place of its copy.
+    fn next_unreached(
+        &self,
+        volumes: &mut Vec<VolumeId>,
+        reached: &BTreeSet<(SpaceId, Tree)>,
+    ) -> Result<Option<(Node, PathBuf)>> {
+        while let Some(id) = volumes.pop() {
+            let path = self.amender.image.path_of(id);
+            let to = self.extracted.path.join(path.strip_prefix("/").unwrap_or(&path));
+            if let Some(root) = self.unless_damaged(self.amender.image.root(id), &to)?.flatten()
+                && !reached.contains(&(root.space, root.tree))
+            {
+                return Ok(Some((root, to)));
+            }
+        }
+        Ok(None)
     }
 
     fn find_top(&mut self) -> Result<Node> {

@@ -25,6 +25,7 @@ fn a_flipped_bit_costs_a_restore_one_file_and_another_repository_heals_it() {
     let shell = with_repository(cluster.shell(), cluster.directory());
     shell.run(
         "mkdir d; for n in 1 2 3; do head -c 300000 /dev/urandom >d/$n; done; weft volume create v; weft put -rq d /v/d
+        weft volume create apart --no-junction
         for repo in $REPO other; do weft backup init $repo; weft backup create $repo; done
         weft backup verify $REPO --share 1/2",
     );
@@ -35,7 +36,7 @@ fn a_flipped_bit_costs_a_restore_one_file_and_another_repository_heals_it() {
     shell.run(&format!("{FLIP} $(ls -S $REPO/packs/* | sed -n 1p)"));
     let said = exits(&shell, 3, "weft backup get $REPO latest / out --skip-damaged");
     let [lost] = damaged(&said)[..] else { panic!("{said}") };
-    assert_eq!(shell.run("ls out/v/d | wc -l"), "2");
+    assert_eq!(shell.run("test -d out/apart; ls out/v/d | wc -l"), "2");
     shell.fails("weft backup get $REPO latest /v/d again", "--skip-damaged");
 
     let mut new = cluster.start_beside();
