@@ -4,6 +4,9 @@
 //! each branch counts; for a space that was purged, the newest that still has it. If one cannot be read, its
 //! [evidence](crate::evidence) is used, and without that the command fails. A backup of Weft 0.2.1 has left none, and is
 //! only reported.
+//!
+//! A successor that forked before the backup was made may be a test restore, and lacks keys that were never revoked.
+//! If it would change anything, the user must choose: see [`OtherClusters`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -28,7 +31,7 @@ use crate::get::image::Image;
 use crate::history::Made;
 use crate::index::Index;
 use crate::repository::{Backup, Repository};
-use crate::transfer::{Transfer, wait};
+use crate::transfer::{OtherClusters, Transfer, wait};
 
 /// What later backups have changed in a backup that was read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,6 +56,7 @@ pub(crate) struct Wanted<'a> {
     /// If not, only restrictions and erasures are applied.
     pub(crate) has_revocations: bool,
     pub(crate) skips_unreadable: bool,
+    pub(crate) other_clusters: OtherClusters,
 }
 
 /// Amends a backup one space at a time, so that a `get` reads only those that it enters. Use it on a blocking thread,
@@ -65,7 +69,7 @@ pub(crate) struct Amender {
     backup: Backup,
     has_revocations: bool,
     skips_unreadable: bool,
-    /// The newest first.
+    /// The newest first, but those that need a choice last.
     later: Arc<[Later]>,
     /// The one that was read last, with its id.
     opened: Option<(String, Image)>,
@@ -86,6 +90,8 @@ struct Later {
     /// The cluster state, and the spaces whose restrictions it has.
     spaces: BTreeSet<SpaceId>,
     has_evidence: bool,
+    /// The name of its cluster, if that forked before the amended backup and the user has not chosen.
+    undecided: Option<String>,
 }
 
 impl Amender {
@@ -101,7 +107,8 @@ impl Amender {
 
         let mut later = Vec::new();
         let Successors { made, mut unreadable } = successors;
-        for Made { id, manifest } in made.into_iter().rev() {
+        let mut forks = BTreeSet::new();
+        for Made { id, manifest } in made {
             let has_evidence = manifest.as_ref().is_ok_and(|it| it.has_evidence);
             let (cluster, manifest) = match manifest.and_then(|it| Ok((it.backup(&id)?.cluster, it))) {
                 Ok(found) => found,
@@ -114,9 +121,18 @@ impl Amender {
                     continue;
                 }
             };
-            if cluster.site != site && !manifest.predecessors.contains(&site.0) {
+            let is_other = cluster.site != site;
+            if is_other && (wanted.other_clusters == OtherClusters::Ignore || !manifest.predecessors.contains(&site.0))
+            {
                 continue;
             }
+
+            let follows_fork = manifest.predecessors.iter().any(|former| forks.contains(former));
+            let is_fork = is_other && (follows_fork || manifest.forked_before(site.0, wanted.manifest));
+            if is_fork {
+                forks.insert(cluster.site.0);
+            }
+            let needs_choice = is_fork && wanted.other_clusters == OtherClusters::Descendants;
 
             let mut spaces = BTreeSet::from([Part::Cluster.space()]);
             if cluster.level >= FeatureLevel::REFERENCES {
@@ -128,8 +144,11 @@ impl Amender {
                 level: cluster.level,
                 spaces,
                 has_evidence,
+                undecided: needs_choice.then_some(cluster.name),
             });
         }
+        later.reverse();
+        later.sort_by_key(|later| later.undecided.is_some());
 
         for (id, cause) in unreadable {
             if !wanted.skips_unreadable {
@@ -203,7 +222,7 @@ impl Amender {
                 continue;
             }
 
-            let list = match self.apply(later, space) {
+            let list = match self.apply_if_decided(later, space)? {
                 Ok(()) => {
                     branches.insert(later.branch);
                     &mut self.amended.by
@@ -216,6 +235,25 @@ impl Amender {
             }
         }
         Ok(())
+    }
+
+    /// The outer error asks for the user's choice. The inner result is that of reading the later backup.
+    fn apply_if_decided(&mut self, later: &Later, space: SpaceId) -> Result<Result<()>> {
+        let Some(cluster) = &later.undecided else { return Ok(self.apply(later, space)) };
+
+        let amendments = self.image.amendments.clone();
+        let reopened = self.amended.reopened.len();
+        let result = self.apply(later, space);
+        if self.image.amendments == amendments && self.amended.reopened.len() == reopened {
+            return Ok(result);
+        }
+
+        Err(Error::Invalid(format!(
+            "the later backup {} would erase data or take access away, but its cluster, {cluster}, was copied from \
+             {} before backup {} was made. If that cluster was a test, add `--other-clusters ignore`. If it has taken \
+             over, add `--other-clusters apply`, which also drops the keys and grants that it lacks",
+            later.id, self.backup.cluster.name, self.backup.id
+        )))
     }
 
     /// Reads from a later backup, or else from its evidence.

@@ -140,6 +140,7 @@ impl Repository {
             added_bytes: manifest.added_bytes + recorded,
             is_time_doubted: is_doubted(time, settled.ok()),
             has_evidence: true,
+            fork_ns: history.fork_of(export.survey().cluster.site, manifest.term).or(manifest.fork_ns),
             ..manifest
         };
         let evidence_bytes = self.write_evidence(&id, &manifest, evidence).await?;
@@ -195,6 +196,7 @@ struct Written {
     /// What it added to the repository.
     added: u64,
     lineage: Option<Lineage>,
+    last_backup: Option<Timestamp>,
     /// The records that amend older backups.
     amending: Vec<Record>,
 }
@@ -203,7 +205,7 @@ impl Job<'_> {
     /// Also returns the records for its evidence.
     async fn run(&self) -> Result<(Manifest, Copied, Vec<Record>)> {
         let survey = self.export.survey();
-        let time_ns = survey.time.secs as u64 * 1_000_000_000 + u64::from(survey.time.nanos);
+        let time_ns = unix_ns(survey.time);
         let mut manifest = Manifest { time_ns, cluster: survey.cluster.encode(), ..Manifest::default() };
 
         let mut missing = Vec::new();
@@ -263,20 +265,28 @@ impl Job<'_> {
 
             let amending = amending(space, &draft.records);
             let lineage = Lineage::find(&draft.records);
+            let last_backup = image::import::find_last_backup(&draft.records);
             let bytes = size_of(&draft.records);
             self.transfer.expect(bytes);
             let (page, added) = self.repository.write_page(draft, &self.stored, self.transfer).await?;
             self.transfer.advance(bytes);
-            Ok::<_, Error>(Written { page, chunks, bytes: bytes + chunk_bytes, added, lineage, amending })
+            Ok::<_, Error>(Written { page, chunks, bytes: bytes + chunk_bytes, added, lineage, last_backup, amending })
         };
         let mut written = std::pin::pin!(drafts.map_ok(write).try_buffered(PAGES_AT_ONCE));
 
         let mut pages = Vec::new();
         let mut missing = Missing { group, space, chunks: Vec::new() };
-        while let Some(Written { page, chunks, bytes, added, lineage, amending }) = written.try_next().await? {
+        while let Some(Written { page, chunks, bytes, added, lineage, last_backup, amending }) =
+            written.try_next().await?
+        {
             if let Some(lineage) = lineage {
                 manifest.term = lineage.term;
                 manifest.predecessors = lineage.predecessors.iter().map(|site| site.0).collect();
+            }
+
+            if let Some(began) = last_backup {
+                // Until a successor has made a backup, its last one is that which it has inherited.
+                manifest.fork_ns = Some(unix_ns(began));
             }
 
             pages.push(page);
@@ -291,6 +301,10 @@ impl Job<'_> {
         manifest.parts.push(PartPages { space: space.0, pages, unread: Vec::new() });
         Ok(missing)
     }
+}
+
+fn unix_ns(time: Timestamp) -> u64 {
+    time.secs as u64 * 1_000_000_000 + u64::from(time.nanos)
 }
 
 /// Whether the clock may have been ahead at `time`. Nodes of earlier releases have this machine's time as settled.

@@ -103,6 +103,17 @@ pub(crate) struct Manifest {
     /// How many chunks the cluster could not read. A volume without records counts as one.
     #[prost(uint64, tag = "14")]
     pub(crate) unread_chunks: u64,
+    /// The fork point: the `time_ns` of the last backup that the cluster had inherited when its term began, or a later
+    /// time. Absent if it is unknown.
+    #[prost(uint64, optional, tag = "15")]
+    pub(crate) fork_ns: Option<u64>,
+}
+
+impl Manifest {
+    /// Whether its cluster descends from `site`, but from a state before that site's backup `other`.
+    pub(crate) fn forked_before(&self, site: u32, other: &Manifest) -> bool {
+        self.predecessors.contains(&site) && self.fork_ns.is_some_and(|fork_ns| fork_ns < other.time_ns)
+    }
 }
 
 /// What is known of the repository's objects.

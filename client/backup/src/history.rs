@@ -149,11 +149,37 @@ impl History {
         (is_own(id, manifest) && manifest.skip == skip).then_some(id.as_str())
     }
 
+    /// The fork point that the backups of a cluster's term have recorded.
+    pub(crate) fn fork_of(&self, site: SiteId, term: u64) -> Option<u64> {
+        let own = self.latest_first().filter(|(id, it)| it.term == term && it.site(id) == Some(site));
+        own.filter_map(|(_, manifest)| manifest.fork_ns).min()
+    }
+
+    /// Fails if the last backup is of a fork, such as a test restore, whose predecessor has a backup after the fork point.
+    fn check_unforked(&self) -> Result<()> {
+        let Some(Made { id, manifest: Ok(latest) }) = self.0.last() else { return Ok(()) };
+        for (other_id, other) in self.latest_first() {
+            if let Some(site) = other.site(other_id)
+                && Some(site) != latest.site(id)
+                && latest.forked_before(site.0, other)
+            {
+                return Err(Error::Invalid(format!(
+                    "the latest backup, {id}, is of cluster {}, which was copied from cluster {} before that made \
+                     backup {other_id}: give the id of the one that you want",
+                    latest.backup(id)?.cluster.name,
+                    other.backup(other_id)?.cluster.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// The id that `wanted` is, or is the start of, or the last for `latest`.
     pub(crate) fn resolve(&self, wanted: &str) -> Result<String> {
         let mut ids = self.ids();
         let wanted = wanted.trim().to_ascii_lowercase();
         if is_latest(&wanted) {
+            self.check_unforked()?;
             return ids.pop().ok_or_else(|| Error::Invalid("the repository has no backup yet".into()));
         }
 
@@ -186,6 +212,12 @@ impl History {
             cluster.name,
             later.backup(later_id)?.cluster.name
         )))
+    }
+}
+
+impl Manifest {
+    fn site(&self, id: &str) -> Option<SiteId> {
+        Some(self.backup(id).ok()?.cluster.site)
     }
 }
 
@@ -255,6 +287,23 @@ mod tests {
         ];
         sort(&mut all);
         assert_eq!(History(all).ids(), ["2025", "2090", "2080", "2026", "2027"]);
+    }
+
+    #[test]
+    fn latest_is_refused_if_both_sides_of_a_fork_have_later_backups() {
+        let history = |fork_ns| {
+            let mut all = vec![made("a", 1, 1, &[], &[]), made("b", 2, 2, &[], &[1])];
+            all[0].manifest.as_mut().unwrap().time_ns = 20;
+            all[1].manifest.as_mut().unwrap().fork_ns = fork_ns;
+            History(all)
+        };
+
+        assert!(history(Some(10)).resolve("latest").is_err());
+        assert!(history(Some(10)).resolve("b").is_ok());
+        assert!(history(Some(20)).resolve("latest").is_ok());
+        assert!(history(None).resolve("latest").is_ok());
+        assert_eq!(history(Some(10)).fork_of(SiteId(2), 1), Some(10));
+        assert_eq!(history(Some(10)).fork_of(SiteId(2), 2), None);
     }
 
     #[test]

@@ -68,6 +68,6 @@ pub use repository::{Backup, Repository};
 pub use restore::Restored;
 pub use retention::Retention;
 pub use store::Store;
-pub use transfer::{Progress, Transfer};
+pub use transfer::{OtherClusters, Progress, Transfer};
 pub use vault::Vault;
 pub use verify::Verified;

@@ -19,6 +19,20 @@ pub trait Progress: Send + Sync {
     fn note(&self, text: &str);
 }
 
+/// Whether the erasures and revocations in the later backups of a cluster's successors apply to its own.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OtherClusters {
+    /// They apply if the successor descends from the backup that is read, or from a later state. If it forked earlier
+    /// and would change something, the command fails.
+    #[default]
+    Descendants,
+    /// They all apply.
+    Apply,
+    /// None applies, as is right for a test restore.
+    Ignore,
+}
+
 /// How a command moves data. By default it is silent, and has no limit.
 #[derive(Default)]
 pub struct Transfer {
@@ -27,6 +41,7 @@ pub struct Transfer {
     pub(crate) skips_unreadable: bool,
     pub(crate) skips_damaged: bool,
     pub(crate) accepts_older_policies: bool,
+    pub(crate) other_clusters: OtherClusters,
     damaged: Mutex<BTreeSet<PathBuf>>,
 }
 
@@ -59,6 +74,12 @@ impl Transfer {
     #[must_use]
     pub fn accepting_older_policies(self, accepts_older_policies: bool) -> Transfer {
         Transfer { accepts_older_policies, ..self }
+    }
+
+    /// What a restore or a `get` does with the later backups of other clusters.
+    #[must_use]
+    pub fn with_other_clusters(self, other_clusters: OtherClusters) -> Transfer {
+        Transfer { other_clusters, ..self }
     }
 
     /// The files that commands have found to lack data, also if they then failed. A directory stands for all that may

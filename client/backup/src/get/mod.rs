@@ -71,6 +71,7 @@ impl Repository {
                 manifest: &manifest,
                 has_revocations: false,
                 skips_unreadable: transfer.skips_unreadable,
+                other_clusters: transfer.other_clusters,
             };
             let successors = Box::pin(self.successors(history, &id)).await?;
             let amender = Amender::new(self, successors, wanted, index.clone())?;

@@ -86,7 +86,13 @@ impl Repository {
         let source = Box::pin(Source::open(self, &id, transfer)).await?;
         let Source { backup, manifest, index, .. } = &source;
 
-        let wanted = Wanted { id: &id, manifest, has_revocations: true, skips_unreadable: transfer.skips_unreadable };
+        let wanted = Wanted {
+            id: &id,
+            manifest,
+            has_revocations: true,
+            skips_unreadable: transfer.skips_unreadable,
+            other_clusters: transfer.other_clusters,
+        };
         let successors = Box::pin(self.successors(history, &id)).await?;
         let amender = Amender::new(self, successors, wanted, index.clone())?;
         let left_out = source.losses.lock().spaces.clone();

@@ -39,7 +39,9 @@ use clap::parser::ValueSource;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
-pub(crate) use self::backup::{BackupCommand, KeepArgs, PaceArgs, RepositoryArgs, RestoreArgs, SkipArgs};
+pub(crate) use self::backup::{
+    BackupCommand, KeepArgs, OtherClustersArg, PaceArgs, RepositoryArgs, RestoreArgs, SkipArgs,
+};
 use self::config_file::ConfigFile;
 pub(crate) use self::config_file::template as config_template;
 pub(crate) use self::context::ContextCommand;

@@ -304,6 +304,12 @@ pub fn last_backup(view: &dyn View) -> Result<Option<Timestamp>, ViewError> {
     get(view, &keys::site_last_backup())
 }
 
+/// [`last_backup`], if it is among these records of an image.
+pub fn find_last_backup(records: &[super::Record]) -> Option<Timestamp> {
+    let key = keys::site_last_backup();
+    records.iter().find(|(found, _)| *found == key).and_then(|(_, value)| codec::decode(value).ok())
+}
+
 /// Counts the age of a backup that was made while the clock was ahead from `now`.
 pub(crate) fn rewind(out: &mut Overlay<'_>, now: Timestamp) -> Result<(), ViewError> {
     if last_backup(out)? > Some(now) {

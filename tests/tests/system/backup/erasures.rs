@@ -71,6 +71,12 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
     let third = cluster.start_beside();
     let last = with_repository(third.shell(), cluster.directory());
     let restore = format!("weft backup restore $REPO {older}");
+
+    // It forked before the newer backup, and may have been a test.
+    last.fails(&format!("weft backup restore $REPO {newer}"), "--other-clusters ignore");
+    shell.fails("weft backup get $REPO latest /w forked", "give the id");
+    shell.run(&format!("weft backup get $REPO {newer} /w forked --other-clusters ignore"));
+
     last.fails(&restore, "policy risk was attached to / in volume w");
     assert_eq!(last.json(&format!("{restore} --older-policies --json"))["later"]["revoked_keys"], 2);
 }

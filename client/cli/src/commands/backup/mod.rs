@@ -9,10 +9,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use weft_backup::{Amended, Backup, Error, Key, Repository, Retention, Store, Transfer};
+use weft_backup::{Amended, Backup, Error, Key, OtherClusters, Repository, Retention, Store, Transfer};
 use weft_dataops::governance::strict;
 
-use crate::args::{BackupCommand, ConnectArgs, KeepArgs, PaceArgs, RepositoryArgs, SkipArgs};
+use crate::args::{BackupCommand, ConnectArgs, KeepArgs, OtherClustersArg, PaceArgs, RepositoryArgs, SkipArgs};
 use crate::connect::{close, connect, connect_fs};
 use crate::failure::{Doing, Failure};
 use crate::path::{ClusterPath, escape_path};
@@ -97,7 +97,15 @@ fn transfer(pace: &PaceArgs) -> Transfer {
 }
 
 fn skipping(pace: &PaceArgs, skip: &SkipArgs) -> Transfer {
-    transfer(pace).skipping_unreadable(skip.skip_unreadable).skipping_damaged(skip.skip_damaged)
+    let other_clusters = match skip.other_clusters {
+        None => OtherClusters::Descendants,
+        Some(OtherClustersArg::Apply) => OtherClusters::Apply,
+        Some(OtherClustersArg::Ignore) => OtherClusters::Ignore,
+    };
+    transfer(pace)
+        .skipping_unreadable(skip.skip_unreadable)
+        .skipping_damaged(skip.skip_damaged)
+        .with_other_clusters(other_clusters)
 }
 
 async fn open(at: &RepositoryArgs) -> Result<Repository, Failure> {
