@@ -3,6 +3,7 @@
 //! Each file appears complete or not at all, and what exists is kept unless it is to be overwritten, so an interrupted
 //! restore can be repeated. The tree is built in place: a policy may govern its path, and no other.
 
+mod attributes;
 mod marks;
 mod shares;
 mod tables;
@@ -12,6 +13,7 @@ use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use weft_core::governance::{GovernAnswer, VolumeAsk};
@@ -53,7 +55,7 @@ pub struct RestoreOptions {
     pub volume: Option<String>,
     /// Another path for it, in the same volume.
     pub to: Option<PathBuf>,
-    /// Replace the files that exist and differ. Nothing is ever removed.
+    /// Replace the files that exist and differ, and reset changed modes, owners and attributes. Nothing is ever removed.
     pub overwrite: bool,
 }
 
@@ -63,13 +65,13 @@ pub struct RestoreOptions {
 pub struct Restored {
     /// The snapshot's name.
     pub snapshot: String,
-    /// The files, links and special files that were made.
+    /// The files, links and special files that were made, or whose attributes were reset.
     pub files: u64,
-    /// The directories that were made.
+    /// The directories that were made, or whose attributes were reset.
     pub directories: u64,
-    /// The size of those files.
+    /// The size of the files that were made.
     pub bytes: u64,
-    /// The paths at which something else exists, and was kept.
+    /// The paths at which something else exists, or has other attributes, and was kept.
     pub kept: Vec<PathBuf>,
     /// The hard links that became files of their own: in a guarded volume, no link leads to another directory.
     pub unlinked: Vec<PathBuf>,
@@ -112,6 +114,7 @@ impl Fs {
             erased: Mutex::default(),
             refused: Mutex::default(),
             failed: Mutex::default(),
+            kept_attributes: Mutex::default(),
             restored: Mutex::new(restored),
         };
 
@@ -172,11 +175,13 @@ impl Fs {
         }
 
         let mut restored = job.restored.into_inner();
-        restored.kept.sort();
-        restored.kept.dedup();
         if restored.kept.contains(&target) {
             return Err(Error::new(target, Refusal::Exists { ino: Ino(0) }));
         }
+
+        restored.kept.extend(job.kept_attributes.into_inner());
+        restored.kept.sort();
+        restored.kept.dedup();
         Ok(restored)
     }
 
@@ -287,6 +292,8 @@ struct Job<'a> {
     refused: Mutex<Vec<(PathBuf, &'static str)>>,
     /// The entries that are closed to the caller, or would lose a policy.
     failed: Mutex<Vec<Error>>,
+    /// Those that differ only in attributes, and were left so.
+    kept_attributes: Mutex<Vec<PathBuf>>,
     restored: Mutex<Restored>,
 }
 
@@ -330,7 +337,7 @@ impl Job<'_> {
     /// Restores all that is below a directory. Each gets its attributes last, since they may forbid changes.
     async fn fill(&self, top: Dir) -> Result<()> {
         let mut left = vec![top];
-        let mut made = Vec::new();
+        let mut filled = Vec::new();
         let mut settings = Vec::new();
         while let Some(dir) = left.pop() {
             let mut after = None;
@@ -372,9 +379,7 @@ impl Job<'_> {
                     break;
                 }
             }
-            if dir.is_new {
-                made.push(dir);
-            }
+            filled.push(dir);
         }
 
         // Only now does a topic exist, for its clients and for a repetition of this restore.
@@ -385,10 +390,22 @@ impl Job<'_> {
             }
         }
 
-        for dir in made.iter().rev() {
-            self.set_attributes(&dir.source, dir.ino).await.map_err(at(&dir.path))?;
+        for dir in filled.iter().rev() {
+            if dir.is_new {
+                self.set_attributes(&dir.source, dir.ino).await.map_err(at(&dir.path))?;
+            } else if let Err(error) = Box::pin(self.finish_existing(dir)).await {
+                self.pass_over(at(&dir.path)(error))?;
+            }
         }
         Ok(())
+    }
+
+    async fn finish_existing(&self, dir: &Dir) -> crate::Result<()> {
+        let existing = self.now.getattr(&self.fs.cred, dir.ino).await?;
+        if self.has_same_attributes(&dir.source, &existing).await? {
+            return Ok(());
+        }
+        self.reset_attributes(&dir.source, &existing, &dir.path).await
     }
 
     /// As [`Job::restore`], for an entry that the caller has not named.
@@ -441,8 +458,8 @@ impl Job<'_> {
         }
 
         let is_dir = source.kind == Kind::Directory;
-        let is_same = match &existing {
-            Some(Found::Inode(attr)) if !is_dir => self.is_same(&source, attr).await?,
+        let is_reused = match &existing {
+            Some(Found::Inode(attr)) if !is_dir => Box::pin(self.reuse_file(&source, attr, &path)).await?,
             _ => false,
         };
         match &existing {
@@ -454,7 +471,7 @@ impl Job<'_> {
                 self.keep_policies(&source, attr.ino).await?;
                 return Ok(Some(Dir { source, place, ino: attr.ino, path, is_new: false, marks }));
             }
-            Some(Found::Inode(attr)) if is_same => {
+            Some(Found::Inode(attr)) if is_reused => {
                 if is_linked(&source) {
                     self.links.lock().entry(source.ino).or_insert(attr.ino);
                 }
@@ -500,10 +517,22 @@ impl Job<'_> {
         Ok(None)
     }
 
-    /// Whether a file is unchanged since the snapshot, or has been restored from it.
-    async fn is_same(&self, source: &Attr, existing: &Attr) -> crate::Result<bool> {
+    /// Whether an existing file can stay, since it has the snapshot's content. If so, this sees to its attributes.
+    async fn reuse_file(&self, source: &Attr, existing: &Attr, path: &Path) -> crate::Result<bool> {
         let comparison = Comparison { cred: &self.fs.cred, then: &self.then, source, now: &self.now, existing };
-        comparison.is_same().boxed().await
+        if !comparison.is_same().boxed().await? {
+            return Ok(false);
+        }
+        if self.has_same_attributes(source, existing).await? {
+            return Ok(true);
+        }
+
+        // Another inode is replaced instead, because its other names must keep their attributes.
+        if self.options.overwrite && source.ino != existing.ino {
+            return Ok(false);
+        }
+        self.reset_attributes(source, existing, path).await?;
+        Ok(true)
     }
 
     async fn existing(&self, parent: Ino, name: &Name) -> crate::Result<Option<Found>> {
@@ -528,7 +557,7 @@ impl Job<'_> {
             return Err(error);
         }
 
-        // Now too, or an interrupted restore would leave them behind: a repeated one keeps the directory as it is.
+        // Now too, or an interrupted restore would leave them behind: a repeated one may keep the directory as it is.
         self.set_attributes(&Attr { mode: source.mode | 0o700, ..source.clone() }, made.ino).await?;
         self.restored.lock().directories += 1;
         Ok(made.ino)
@@ -648,6 +677,11 @@ impl Job<'_> {
     }
 
     async fn set_attributes(&self, source: &Attr, ino: Ino) -> crate::Result<()> {
+        let xattrs = self.xattrs_to_copy(source).await?;
+        self.set_attributes_with(source, ino, xattrs).await
+    }
+
+    async fn set_attributes_with(&self, source: &Attr, ino: Ino, xattrs: Vec<Bytes>) -> crate::Result<()> {
         let cred = &self.fs.client().effective_cred(&self.fs.cred)?;
         let is_root = cred.uid == 0;
         let owner = SetAttr {
@@ -658,15 +692,10 @@ impl Job<'_> {
         // First, because a new owner clears set-id bits and capabilities.
         let made = self.now.setattr(cred, ino, owner).await?;
 
-        if source.xattr_list > 0 {
-            for name in self.then.list_xattr(cred, source.ino).await? {
-                let is_allowed = is_root || name.starts_with(b"user.") || name.starts_with(b"system.");
-                if is_allowed && !name.starts_with(b"system.posix_acl_") {
-                    let name = XattrName::parse(name)?;
-                    let value = self.then.get_xattr(cred, source.ino, name.clone()).await?;
-                    self.now.set_xattr(cred, ino, name, value, XattrMode::Set).await?;
-                }
-            }
+        for name in xattrs {
+            let name = XattrName::parse(name)?;
+            let value = self.then.get_xattr(cred, source.ino, name.clone()).await?;
+            self.now.set_xattr(cred, ino, name, value, XattrMode::Set).await?;
         }
 
         for (name, wanted, inherited) in [

@@ -19,6 +19,7 @@ use crate::{human, output, system};
 /// The most paths that a warning lists.
 const LISTED: usize = 5;
 const OTHER_KIND: &str = "a file and a directory never replace each other: remove it, or give --to a new path";
+const NOT_OVERWRITTEN: &str = "a file and a directory never replace each other, only the owner resets attributes, and a newer directory is not opened to more readers: give --to a new path";
 
 /// `weft restore`.
 pub(super) async fn restore(to: &ConnectArgs, args: RestoreArgs) -> Result<(), Failure> {
@@ -42,7 +43,7 @@ pub(super) async fn restore(to: &ConnectArgs, args: RestoreArgs) -> Result<(), F
         false => failure,
     })?;
 
-    let hint = if args.overwrite { OTHER_KIND } else { "--overwrite replaces files" };
+    let hint = if args.overwrite { NOT_OVERWRITTEN } else { "--overwrite replaces files and resets attributes" };
     warn(&restored.kept, "changed since the snapshot, and kept", hint);
     warn(
         &restored.unlinked,

@@ -2,6 +2,9 @@
 
 use std::path::PathBuf;
 
+use weft_core::name::XattrName;
+use weft_core::namespace::op::XattrMode;
+
 use super::model::run;
 use crate::fake::Fake;
 use crate::fs::{Fs, RestoreOptions};
@@ -47,5 +50,39 @@ fn the_same_size_and_time_do_not_pass_for_the_same_content() {
         let reads = fake.counts().gets;
         assert_eq!(other.restore("/d/file", &overwrite).await.unwrap().files, 0);
         assert_eq!(fake.counts().gets, reads, "shared extents are proof enough");
+    });
+}
+
+#[test]
+fn overwriting_resets_modes_owners_and_extended_attributes() {
+    run(async {
+        let fake = Fake::new(931);
+        let fs = Fs::new(fake.client().await, Cred::root());
+        unpack(&fs, 1).await;
+        let root = fs.locate("/").await.unwrap().volume;
+        let dir = fs.metadata("/d").await.unwrap();
+        let file = fs.metadata("/d/file").await.unwrap();
+        let label = XattrName::parse("user.label").unwrap();
+        root.set_xattr(fs.cred(), file.ino, label.clone(), "x".into(), XattrMode::Set).await.unwrap();
+        root.take_snapshot(fs.cred(), Name::parse("good").unwrap(), &[]).await.unwrap();
+
+        root.remove_xattr(fs.cred(), file.ino, label.clone()).await.unwrap();
+        for path in ["/d", "/d/same"] {
+            let set = SetAttr { mode: Some(0o777), uid: Some(1234), ..SetAttr::default() };
+            fs.set_symlink_metadata(path, set).await.unwrap();
+        }
+
+        let kept = fs.restore("/d", &RestoreOptions::default()).await.unwrap().kept;
+        assert_eq!(kept, ["/d", "/d/file", "/d/same"].map(PathBuf::from));
+
+        let overwrite = RestoreOptions { overwrite: true, ..RestoreOptions::default() };
+        let restored = fs.restore("/d", &overwrite).await.unwrap();
+        assert_eq!((restored.files, restored.directories), (2, 1));
+        assert_eq!(root.get_xattr(fs.cred(), file.ino, label).await.unwrap(), "x");
+        for (path, mode) in [("/d", dir.mode), ("/d/same", file.mode)] {
+            let found = fs.metadata(path).await.unwrap();
+            assert_eq!((found.mode, found.uid), (mode, 0), "{path}");
+        }
+        assert!(fs.restore("/d", &RestoreOptions::default()).await.unwrap().kept.is_empty());
     });
 }
