@@ -16,6 +16,8 @@ use crate::leader::ask_leader;
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which the copy is compared with the cluster map, even if that does not change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which a copy with tiers is read again, even if the cluster map does not change.
+const REREAD_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Storage {
     /// The copy. Its version is 0 until the first one has arrived.
@@ -31,6 +33,21 @@ impl Storage {
             }
             // Either outcome is a reason to look again.
             let _ = tokio::time::timeout(CHECK_INTERVAL, maps.changed()).await;
+        }
+    }
+
+    /// A standby takes over its source's changes of tiers without a new cluster map. Only nodes with a replica of the
+    /// system group know that they are in a standby, so all poll.
+    pub(super) async fn poll_directory(&self) {
+        loop {
+            tokio::time::sleep(REREAD_INTERVAL).await;
+            if self.directory().tiers.is_empty() {
+                continue;
+            }
+
+            if let Err(refusal) = self.ask_directory(&StorageAsk::Directory).await {
+                tracing::debug!(%refusal, "cannot read the directory of tiers");
+            }
         }
     }
 
@@ -71,7 +88,7 @@ impl Storage {
 
     fn offer(&self, read: Directory) -> Arc<Directory> {
         self.directory.send_if_modified(|known| {
-            let is_newer = read.version > known.version;
+            let is_newer = read.version >= known.version && read != **known;
             if is_newer {
                 *known = Arc::new(read);
             }

@@ -98,7 +98,7 @@ impl Storage {
 
     /// Keeps the directory current and watches the tiers, for ever.
     pub(crate) async fn run(self: Arc<Self>) {
-        tokio::join!(biased; self.follow_directory(), self.watch_tiers());
+        tokio::join!(biased; self.follow_directory(), self.poll_directory(), self.watch_tiers());
     }
 
     /// Whether the cluster may have locators.

@@ -40,7 +40,7 @@ use crate::time::Timestamp;
 use crate::view::{Overlay, View, ViewError};
 
 /// The places outside the cluster, and what is to go there. Every node has a copy. A change raises the version of the
-/// cluster map, which cannot hold it.
+/// cluster map, which cannot hold it, unless a standby takes the change over from its source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Directory {

@@ -167,13 +167,18 @@ fn a_former_source_stores_its_lost_objects_again_and_takes_over_only_with_them()
     let away = home.start_beside();
     let here = home.shell();
     here.run(
-        "seq 100000 >file; weft volume create v; weft put file /v/
-        weft tier create cold store --key-file key --cache-size 0; weft volume tier v cold --after 0 --wait
+        "seq 100000 >file; weft volume create v; weft put file /v/; mkdir store; ln -s store first
+        weft tier create cold first --key-file key --cache-size 0; weft volume tier v cold --after 0 --wait
         find store -type f -name '*-*-*-*' >object",
     );
     follow(&away, &home, "home");
     away.weft(&["site", "switchover", "home"]);
     wait_for("the former source to follow", || succeeds(&here, "weft site standby --from standby --wait"));
+
+    // It follows the tier to a new location.
+    away.weft(&["tier", "update", "cold", "--url", &here.run("realpath store")]);
+    here.run("weft site standby --from standby --wait; rm first");
+    wait_for("the new location", || succeeds(&here, "weft cat /v/file | cmp - file"));
 
     here.run("rm $(cat object); weft site standby --from standby --wait");
     wait_for("the object", || succeeds(&here, "test -f $(cat object)"));
