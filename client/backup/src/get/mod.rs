@@ -144,9 +144,10 @@ impl Job {
             let attributes = self.mode_and_time(&node);
             let Some(attributes) = self.unless_damaged(attributes, &to)? else { continue };
             let mode = attributes.mode.unwrap_or(node.inode.mode);
-            if local_tree::create_directory_like(&to, mode).map_err(Error::at(&to))? {
-                // Its own mode may forbid writing, so that comes last.
-                set_mode(&to, mode | 0o700)?;
+            // Its own mode may forbid writing, so that comes last. Until then only its owner may write.
+            let filling = (mode & 0o055) | 0o700;
+            if local_tree::create_directory_like(&to, filling).map_err(Error::at(&to))? {
+                set_mode(&to, filling)?;
                 made.push((to.clone(), attributes));
             } else if to != dir {
                 narrow(&to, mode | 0o700)?;
