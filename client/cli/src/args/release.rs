@@ -301,7 +301,7 @@ Examples:
         #[arg(long)]
         force: bool,
     },
-    /// Retire the old versions that no alias, other release or pending proposal needs
+    /// Retire the old versions that no alias, stage, other release or pending proposal needs
     #[command(after_help = "\
 Examples:
   weft model prune /models/churn --keep 10 --dry-run

@@ -10,7 +10,7 @@ use weft_client::governance::RequestState;
 use super::erase::permitted;
 use super::ledger::Ledger;
 use super::reference::LATEST;
-use super::retire::{Force, override_hint};
+use super::retire::{Force, check_unstaged, override_hint};
 use super::{Action, Event, Release, Releases};
 use crate::error::{At, Error, Result, optional};
 use crate::governance::proposals;
@@ -61,8 +61,8 @@ pub struct Needed {
 }
 
 impl Releases {
-    /// Retires the old versions that no alias, release or pending proposal needs. If it is interrupted, it can be called
-    /// again.
+    /// Retires the old versions that no alias, stage, release or pending proposal needs. If it is interrupted, it can be
+    /// called again.
     pub async fn prune(&self, path: &str, options: PruneOptions) -> Result<Pruned> {
         let ledger = self.ledger(path).await?;
         self.check_writable(&ledger.path).await?;
@@ -119,6 +119,8 @@ impl Releases {
         }
 
         let version = release.info.version;
+        check_unstaged(ledger, version).await?;
+
         let mut dependents = ledger.dependents(version).await?;
         dependents.retain(|each| !each.is_in(ledger) || !so_far.retired.contains(&each.version));
         if let Some(dependent) = dependents.iter().find(|each| !each.can_be_overridden()) {
@@ -129,7 +131,7 @@ impl Releases {
         }
 
         if !so_far.dry_run {
-            self.move_to_trash(ledger, version, Force::No).await?;
+            self.move_to_trash(ledger, version, Force::Prune).await?;
         }
         Ok(None)
     }

@@ -6,6 +6,7 @@ use weft_client::{Expect, Flags, Refusal, Revision};
 use weft_core::governance::holds::FORCE;
 use weft_core::namespace::flags::HISTORY;
 
+use super::erase::permitted;
 use super::history::note;
 use super::ledger::{DEPENDENTS, FileLock, Ledger, Names, STAGING, lost_race, user_name};
 use super::reference::LATEST;
@@ -17,6 +18,7 @@ use crate::catalog::Catalog;
 use crate::error::{At, Error, Result, optional};
 use crate::path::{self, join};
 use crate::task::detached;
+use crate::tracking::Stage;
 
 const RETIRE: &str = "retire";
 /// How often a retirement starts again because an alias has changed, or a dependent has registered.
@@ -27,6 +29,8 @@ const MAX_ATTEMPTS: u32 = 100;
 pub(super) enum Force {
     No,
     Yes,
+    /// As `No`, and a stage keeps the version too, since the user has not named it.
+    Prune,
 }
 
 impl Releases {
@@ -237,7 +241,11 @@ impl Retirement<'_> {
 
             ledger.resolve_entry(&Ref::Version(version)).await?;
             let names = ledger.names().await?;
-            check_unneeded(ledger, &names, version, |user| force == Force::No || !user.can_be_overridden()).await?;
+            check_unneeded(ledger, &names, version, |user| force != Force::Yes || !user.can_be_overridden()).await?;
+            if force == Force::Prune {
+                // Transitions take the same lock.
+                check_unstaged(ledger, version).await?;
+            }
 
             let latest = names.aliases.get(LATEST).copied();
             let newest = names.versions.iter().rev().copied().find(|other| *other != version);
@@ -298,6 +306,20 @@ async fn check_unneeded(
     };
     let dependents: Vec<String> = dependents.iter().map(Dependent::to_string).collect();
     Err(Error::Conflict(format!("{path}@{version} is used by {}: {remedy}", dependents.join(", "))))
+}
+
+/// Fails if a version is, or may be, in MLflow's stage Staging or Production.
+pub(super) fn check_unstaged(ledger: &Ledger, version: u64) -> BoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        if ledger.is_erased(version).await? {
+            return Ok(());
+        }
+        match permitted(ledger.annotations(version).await)?.as_deref().map(Stage::after) {
+            Some(Stage::None | Stage::Archived) => Ok(()),
+            Some(stage) => Err(Error::Conflict(format!("it is in the stage {}", stage.name()))),
+            None => Err(Error::Conflict("you may not read its stage".into())),
+        }
+    })
 }
 
 /// The remedy for dependents that [can be overridden](Dependent::can_be_overridden).

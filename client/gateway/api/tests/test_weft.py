@@ -145,6 +145,16 @@ def test_a_source_is_in_the_cluster_and_has_files(ours, client, name, run, tmp_p
     assert versions(client, name) == []
 
 
+def test_prune_keeps_the_stages_in_use(client, name, source):
+    for stage in "Production", "Staging", "Archived", "None", "None":
+        client.transition_model_version_stage(name, client.create_model_version(name, source).version, stage)
+
+    for options in ["--dry-run"], []:
+        pruned = json.loads(weft("model", "prune", f"/models/{name}", "--keep", 1, "--json", *options))
+        assert pruned["retired"] == [3, 4]
+    assert sorted(versions(client, name)) == ["1", "2", "5"]
+
+
 def test_a_protected_alias_is_refused(ada, client, name, source):
     for _ in range(2):
         client.create_model_version(name, source)
