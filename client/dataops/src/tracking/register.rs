@@ -1,5 +1,7 @@
 //! Registering a version: a release of a run's or a logged model's files, with the run as its lineage.
 
+use std::cmp::Reverse;
+
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryStreamExt};
 use serde::Serialize;
@@ -105,6 +107,11 @@ impl Tracking {
     fn source_files<'a>(&'a self, source: &'a str) -> BoxFuture<'a, Result<(Owner, String, String)>> {
         Box::pin(async move {
             let (owner, rest) = self.find_source(source).await?;
+            if let Owner::Run(run) = &owner
+                && source.starts_with("runs:")
+            {
+                Box::pin(self.check_unmixed(*run, &rest)).await?;
+            }
             let path = self.path_below(&owner, &rest)?;
 
             let files = optional(self.fingerprint(&path).await)?.flatten();
@@ -153,18 +160,36 @@ impl Tracking {
     async fn find_in_run(&self, run: Run, path: &str) -> Result<(Owner, String)> {
         check_inside(run.artifact_location)?;
         let path = artifacts::inside(path)?;
-        if !self.fs.try_exists(self.path_below(&Owner::Run(run.id), &path)?).await? {
-            let mut outputs = run.model_outputs;
-            outputs.sort_by_key(|(_, step)| *step);
-
-            while let Some((id, _)) = outputs.pop() {
-                let model = self.readable_model(&id).await?;
-                if let Some(model) = model.filter(|model| model.name == path) {
-                    return Ok((Owner::LoggedModel(model.id), String::new()));
-                }
-            }
+        if !self.fs.try_exists(self.path_below(&Owner::Run(run.id), &path)?).await?
+            && let Some((id, rest)) = self.find_output(&run, &path).await?
+        {
+            return Ok((Owner::LoggedModel(id), rest));
         }
         Ok((Owner::Run(run.id), path))
+    }
+
+    /// The logged model that a path in a run starts with, and the rest. MLflow's client loads the newest of that name.
+    async fn find_output(&self, run: &Run, path: &str) -> Result<Option<(ModelId, String)>> {
+        let (name, rest) = path.split_once('/').unwrap_or((path, ""));
+        let mut models = Vec::new();
+        for (id, _) in &run.model_outputs {
+            models.extend(self.readable_model(id).await?.filter(|model| model.name == name));
+        }
+        let newest = models.into_iter().min_by_key(|model| (Reverse(model.created_ms), model.id.to_string()));
+        Ok(newest.map(|model| (model.id, rest.to_string())))
+    }
+
+    /// MLflow's client lays a logged model over the run's files of that name, but a version is a copy of one directory.
+    async fn check_unmixed(&self, run: RunId, path: &str) -> Result<()> {
+        let run = self.run(run).await?;
+        let Some((id, rest)) = self.find_output(&run, path).await? else { return Ok(()) };
+        let logged = self.path_below(&Owner::LoggedModel(id), &rest)?;
+        if optional(self.fingerprint(&logged).await)?.flatten().is_none() {
+            return Ok(());
+        }
+
+        let remedy = format!("register models:/{id}, and add any files that it needs with log_model_artifacts");
+        Err(Error::Invalid(format!("{path:?} names both files of the run and a logged model: {remedy}")))
     }
 
     /// `NAME/VERSION`, `NAME/STAGE`, `NAME/latest` or `NAME@ALIAS`.

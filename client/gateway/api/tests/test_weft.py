@@ -14,9 +14,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
+import mlflow
 import pytest
 import requests
-from conftest import Gateway, governed_inputs, new_key, read, refused, unique, wait_until, weft
+from conftest import Gateway, governed_inputs, needs_mlflow_3, new_key, read, refused, unique, wait_until, weft
 from mlflow.entities import Dataset, DatasetInput
 from mlflow.exceptions import MlflowException
 
@@ -153,6 +154,22 @@ def test_prune_keeps_the_stages_in_use(client, name, source):
         pruned = json.loads(weft("model", "prune", f"/models/{name}", "--keep", 1, "--json", *options))
         assert pruned["retired"] == [3, 4]
     assert sorted(versions(client, name)) == ["1", "2", "5"]
+
+
+def test_a_version_has_the_files_that_its_source_loads(client, name, experiment, run, tmp_path):
+    needs_mlflow_3()
+    for text, step in ("checkpoint", 9), ("final", 0):
+        model = client.create_logged_model(experiment, "model", run)
+        (tmp_path / "weights").write_text(text)
+        client.log_model_artifacts(model.model_id, tmp_path)
+        client.log_outputs(run, [mlflow.entities.LoggedModelOutput(model.model_id, step)])
+
+    client.create_model_version(name, f"runs:/{run}/model")
+    assert read(f"{client.get_model_version_download_uri(name, '1')}/weights") == "final"
+
+    client.log_text(run, "labels", "model/labels.txt")
+    with refused(INVALID):
+        client.create_model_version(name, f"runs:/{run}/model")
 
 
 def test_a_protected_alias_is_refused(ada, client, name, source):
