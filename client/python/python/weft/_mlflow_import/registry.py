@@ -52,8 +52,7 @@ class Registry:
 
     def old_files(self, name: str, number: int) -> tuple[str, Files]:
         try:
-            uri = self.tracking.old.resolve(self.client.get_model_version_download_uri(name, str(number)))
-            files = Files.of_version(uri)
+            uri, files = self.tracking.old.version_files(self.client.get_model_version_download_uri(name, str(number)))
         except MlflowException as error:
             if error.error_code != "RESOURCE_DOES_NOT_EXIST":
                 raise

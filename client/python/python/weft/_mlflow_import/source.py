@@ -51,16 +51,19 @@ class Source:
                 raise
             return []
 
-    def resolve(self, uri: str) -> str:
-        """If the run has no such files, `runs:/RUN/NAME` means its newest logged model of that name."""
+    def version_files(self, uri: str) -> tuple[str, "Files"]:
+        """`runs:/RUN/NAME` means the run's files there, overlaid by its newest logged model of that name."""
         if match := re.fullmatch(r"runs:/(\w+)/([^/]+)(.*)", uri.rstrip("/")):
             run, name, rest = match.groups()
             info = self.client.get_run(run).info
-            if not get_artifact_repository(info.artifact_uri).list_artifacts(name):
-                for model in self.logged_models(info.experiment_id, f"source_run_id = '{run}'"):
-                    if model.name == name:
-                        return f"{model.artifact_location}{rest}"
-        return uri
+            for model in self.logged_models(info.experiment_id, f"source_run_id = '{run}'"):
+                if model.name == name:
+                    location = f"{model.artifact_location}{rest}"
+                    files = Files.of_version(location)
+                    if get_artifact_repository(info.artifact_uri).list_artifacts(name):
+                        files.add_missing(Files.of_version(f"{info.artifact_uri}/{name}{rest}"))
+                    return location, files
+        return uri, Files.of_version(uri)
 
 
 class Files:
@@ -69,6 +72,7 @@ class Files:
     def __init__(self, uri: str) -> None:
         self.store = get_artifact_repository(uri)
         self.sizes = dict(self.walk(None))
+        self.elsewhere: dict[str, Any] = {}
 
     @classmethod
     def of_version(cls, uri: str) -> "Files":
@@ -81,6 +85,10 @@ class Files:
             files.sizes = {each.path: each.file_size for each in entries if each.path == name and not each.is_dir}
         return files
 
+    def add_missing(self, other: "Files") -> None:
+        self.elsewhere = {name: other.store for name in other.sizes.keys() - self.sizes.keys()}
+        self.sizes = other.sizes | self.sizes
+
     def walk(self, directory: str | None) -> Iterator[tuple[str, int]]:
         for entry in self.store.list_artifacts(directory):
             if not entry.is_dir:
@@ -91,7 +99,7 @@ class Files:
     def read(self, name: str, use: Callable[[Path], None] = lambda _: None) -> str:
         """Returns the file's SHA-256."""
         with tempfile.TemporaryDirectory() as directory:
-            file = Path(self.store.download_artifacts(name, directory))
+            file = Path(self.elsewhere.get(name, self.store).download_artifacts(name, directory))
             use(file)
             with file.open("rb") as data:
                 return hashlib.file_digest(data, "sha256").hexdigest()
