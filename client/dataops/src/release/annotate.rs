@@ -96,13 +96,29 @@ impl Details {
     /// The version with the metrics and tags of its annotations.
     pub fn annotated(&self) -> Release {
         let mut release = self.release.clone();
+        for (key, value) in self.provenance.registration.iter().flat_map(|each| &each.labels) {
+            apply_label(&mut release.info.tags, key, Some(value.as_str()));
+        }
+
         for annotation in &self.annotations {
             release.info.metrics.extend(annotation.metrics.clone());
             for tag in &annotation.tags {
                 add_new(&mut release.info.tags, tag.clone());
             }
+            for (key, value) in &annotation.labels {
+                apply_label(&mut release.info.tags, key, value.as_deref());
+            }
         }
         release
+    }
+}
+
+/// A tag is what MLflow shows as a label with the empty value.
+fn apply_label(tags: &mut Vec<String>, key: &str, value: Option<&str>) {
+    if value.is_some_and(str::is_empty) {
+        add_new(tags, key.to_string());
+    } else {
+        tags.retain(|tag| tag != key);
     }
 }
 
@@ -178,7 +194,7 @@ impl Releases {
             Err(error) => return Err(error),
         }
 
-        if !annotation.tags.is_empty() {
+        if !annotation.tags.is_empty() || !annotation.labels.is_empty() {
             warnings = Catalog::new(self.fs.clone()).refresh_version(&ledger.path, version).await;
         }
         Ok((ledger.details(version, ledger.names().await?.aliases_of(version)).await?, warnings))

@@ -152,7 +152,7 @@ impl RegisteredModel {
 impl Version {
     /// A release of the model `name`.
     pub fn new(name: &str, details: Details) -> Version {
-        let info = &details.annotated().info;
+        let info = &details.release.info;
         let time_ms = |time: &str| humantime::parse_rfc3339(time).map_or(0, ms_of);
         let registration = details.provenance.registration.clone().unwrap_or_else(|| Registration {
             source: download_uri(name, info.version),
@@ -171,9 +171,10 @@ impl Version {
             details,
         };
 
-        for Annotation { time, labels, description, .. } in &version.details.annotations {
+        for Annotation { time, tags, labels, description, .. } in &version.details.annotations {
             version.updated_ms = version.updated_ms.max(time_ms(time));
             version.description = description.clone().unwrap_or(version.description);
+            version.tags.extend(tags.iter().map(|tag| (tag.clone(), String::new())));
             for (key, value) in labels {
                 match value {
                     Some(value) => version.tags.insert(key.clone(), value.clone()),

@@ -172,6 +172,18 @@ def test_a_version_has_the_files_that_its_source_loads(client, name, experiment,
         client.create_model_version(name, f"runs:/{run}/model")
 
 
+def test_a_tag_without_a_value_is_the_same_in_both_tools(client, name, source):
+    client.create_model_version(name, source, tags={"new": ""})
+    release = f"/models/{name}@1"
+    weft("model", "annotate", release, "--tag", "approved")
+    client.delete_model_version_tag(name, "1", "approved")
+    client.set_model_version_tag(name, "1", "tested", "")
+    assert json.loads(weft("model", "show", release, "--json"))["tags"] == ["new", "tested"]
+
+    weft("model", "annotate", release, "--tag", "approved")
+    assert "approved" in client.get_model_version(name, "1").tags
+
+
 def test_a_protected_alias_is_refused(ada, client, name, source):
     for _ in range(2):
         client.create_model_version(name, source)
