@@ -120,7 +120,7 @@ pub(super) fn check_name(given: &str) -> Result<&str> {
     }
 }
 
-/// The last version that the alias has left and that still exists.
+/// The last version that the alias has left and that still exists. The Hub moves a tag by removing it first.
 async fn undo_target(ledger: &Ledger, alias: &str, current: Option<u64>) -> Result<Option<u64>> {
     let existing = ledger.names().await?.versions;
     let mut events = ledger.events().await?;
@@ -128,7 +128,7 @@ async fn undo_target(ledger: &Ledger, alias: &str, current: Option<u64>) -> Resu
 
     while let Some(event) = events.try_next().await? {
         let is_usable = |version| Some(version) != current && existing.contains(&version);
-        if undo.is_next(alias, &event) && event.previous.is_none_or(is_usable) {
+        if undo.is_next(alias, &event) && event.previous.is_some_and(is_usable) {
             return Ok(event.previous);
         }
     }

@@ -160,7 +160,7 @@ mod tests {
 
                 let mut undo = Undo::default();
                 let changes = events.iter().rev().filter(|event| undo.is_next("a", event));
-                let found = changes.map_while(|event| event.previous).find(is_usable);
+                let found = changes.filter_map(|event| event.previous).find(is_usable);
                 let expected = stack.iter().rposition(is_usable);
                 prop_assert_eq!(found, expected.map(|at| stack[at]));
 

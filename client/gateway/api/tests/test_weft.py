@@ -184,6 +184,17 @@ def test_a_tag_without_a_value_is_the_same_in_both_tools(client, name, source):
     assert "approved" in client.get_model_version(name, "1").tags
 
 
+def test_a_rollback_passes_over_a_removal(client, name, source):
+    for _ in range(2):
+        client.create_model_version(name, source)
+    client.set_registered_model_alias(name, "champion", "1")
+    client.delete_registered_model_alias(name, "champion")
+    client.set_registered_model_alias(name, "champion", "2")
+
+    weft("model", "rollback", f"/models/{name}", "champion")
+    assert client.get_model_version_by_alias(name, "champion").version == "1"
+
+
 def test_a_protected_alias_is_refused(ada, client, name, source):
     for _ in range(2):
         client.create_model_version(name, source)
