@@ -178,7 +178,7 @@ pub(super) async fn refs(repo: &Repo<'_>) -> Result {
     let mut tags = Vec::new();
     for (release, id) in repo.versions().await? {
         let tag = |name: &String| json!({ "name": name, "ref": format!("refs/tags/{name}"), "targetCommit": id });
-        tags.extend(release.aliases.iter().filter(|alias| *alias != "latest").map(tag));
+        tags.extend(release.aliases.iter().filter(|alias| *alias != "latest" && *alias != "main").map(tag));
     }
 
     let branch = |tree: Tree| json!({ "name": "main", "ref": "refs/heads/main", "targetCommit": tree.commit_id });
