@@ -158,7 +158,7 @@ impl Tracking {
 
     /// As in MLflow 3, a path that the run lacks may be the name of a model that it has logged.
     async fn find_in_run(&self, run: Run, path: &str) -> Result<(Owner, String)> {
-        check_inside(run.artifact_location)?;
+        check_inside(run.artifact_location.clone())?;
         let path = artifacts::inside(path)?;
         if !self.fs.try_exists(self.path_below(&Owner::Run(run.id), &path)?).await?
             && let Some((id, rest)) = self.find_output(&run, &path).await?
