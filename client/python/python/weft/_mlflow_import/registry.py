@@ -233,6 +233,10 @@ class Registry:
         if top:
             source, readable = (each + uri.removeprefix(top) for each in self.tracking.locations[top])
             if records.files(self.new.hashes(readable)) == records.files(hashes):
+                # A `runs:/` URI would also mean the logged model of that name.
+                name = uri.removeprefix(top).lstrip("/").partition("/")[0]
+                if run and source.startswith("runs:") and self.tracking.old.model_named(run, name):
+                    return readable
                 return source
 
         info = self.own_run(label, digest([label, hashes]))

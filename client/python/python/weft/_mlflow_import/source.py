@@ -51,18 +51,22 @@ class Source:
                 raise
             return []
 
+    def model_named(self, run: str, name: str) -> Any:
+        """The run's newest logged model of that name, if it has one."""
+        models = self.logged_models(self.client.get_run(run).info.experiment_id, f"source_run_id = '{run}'")
+        return next((model for model in models if model.name == name), None)
+
     def version_files(self, uri: str) -> tuple[str, "Files"]:
         """`runs:/RUN/NAME` means the run's files there, overlaid by its newest logged model of that name."""
         if match := re.fullmatch(r"runs:/(\w+)/([^/]+)(.*)", uri.rstrip("/")):
             run, name, rest = match.groups()
-            info = self.client.get_run(run).info
-            for model in self.logged_models(info.experiment_id, f"source_run_id = '{run}'"):
-                if model.name == name:
-                    location = f"{model.artifact_location}{rest}"
-                    files = Files.of_version(location)
-                    if get_artifact_repository(info.artifact_uri).list_artifacts(name):
-                        files.add_missing(Files.of_version(f"{info.artifact_uri}/{name}{rest}"))
-                    return location, files
+            if model := self.model_named(run, name):
+                location = f"{model.artifact_location}{rest}"
+                files = Files.of_version(location)
+                artifacts = self.client.get_run(run).info.artifact_uri
+                if get_artifact_repository(artifacts).list_artifacts(name):
+                    files.add_missing(Files.of_version(f"{artifacts}/{name}{rest}"))
+                return location, files
         return uri, Files.of_version(uri)
 
 
