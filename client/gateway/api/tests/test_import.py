@@ -118,6 +118,21 @@ def test_an_interrupted_import_is_completed_without_duplicates(stock, ours, tmp_
     assert identities(ours.use(), name) == identities(stock.use(), name)
 
 
+def test_a_source_may_name_both_artifacts_and_a_logged_model(stock, ours, tmp_path):
+    old = stock.use()
+    experiment = old.create_experiment(name := unique())
+    run = old.create_run(experiment).info.run_id
+    (tmp_path / "weights").write_text("logged")
+    old.log_model_artifacts(old.create_logged_model(experiment, "model", run).model_id, tmp_path)
+    old.log_text(run, "a b", "model/labels")
+    old.create_registered_model(name)
+    old.create_model_version(name, f"runs:/{run}/model", run)
+
+    new = ours.use()
+    subprocess.run([*COMMAND, stock.uri], check=True)
+    assert files(new.get_model_version_download_uri(name, "1")) == {"weights": "logged", "labels": "a b"}
+
+
 def identities(client, name):
     experiment = client.get_experiment_by_name(name)
     [model] = client.search_logged_models([experiment.experiment_id])
