@@ -81,7 +81,7 @@ impl Request<'_> {
             return self.check_shares(group, cred, dir);
         };
 
-        if let Err(refusal) = protection.check_move(self.user) {
+        if let Err(refusal) = protection.check_move_in(self.user, self.tenant()) {
             let target = Target { epoch: None, ino: dir, name: Some(link.clone()) };
             let event = self.event(group, &target, action::DENIED, "write, by the alias's protection".into());
             event.into_iter().for_each(|event| self.enforcer.reporter.push(event));

@@ -76,8 +76,9 @@ pub(crate) fn govern<'a>(
 
 async fn change(leader: &ClusterLeader, group: &Group, by: PrincipalId, change: Change) -> Result<(), Refusal> {
     check_request(group, by, &change)?;
-    if matches!(change, Change::SetPolicy { .. } | Change::Protect { .. }) {
+    if matches!(change, Change::SetPolicy { .. }) || governance::decisions::is_checked(&change) {
         let view = linear(group).await?;
+        governance::decisions::check(&*view, by, &change).map_err(failed)??;
         delegation::check_rule(&*view, by, &change).map_err(failed)??;
     }
 

@@ -204,9 +204,11 @@ async fn check_namesake(client: &Client, new: &NewUser) -> Result<(), Failure> {
         Err(error) if matches!(error.refusal(), Some(Refusal::UpgradeRequired { .. })) => return Ok(()),
         governance => governance.doing(&doing)?.rules.policies,
     };
-    let unnamed = Principal { groups: new.groups.clone(), roles: new.roles.clone(), ..Principal::default() };
-    let named = Principal { name: name.clone(), tenant: TenantId(new.tenant), ..unnamed.clone() };
-    let favours = |expr: &Expr| expr.matches(&named) && !expr.matches(&unnamed);
+    let tenant = TenantId(new.tenant);
+    let unnamed = Principal { tenant, groups: new.groups.clone(), roles: new.roles.clone(), ..Principal::default() };
+    let named = Principal { name: name.clone(), ..unnamed.clone() };
+    let favours =
+        |expr: &Expr| [TenantId(0), tenant].into_iter().any(|of| expr.admits(&named, of) && !expr.admits(&unnamed, of));
     let naming = policies.iter().filter(|policy| {
         named.sees(policy.tenant) && [&policy.read, &policy.write, &policy.approvers].into_iter().any(favours)
     });

@@ -169,8 +169,10 @@ fn judge(
             true => known.rules.decide_inherited(name, user, now),
             false => known.rules.decide(name, owner, user, right, now),
         };
-        let expr = known.rules.policy(name).map(|policy| policy.expr(right));
-        let rule = expr.map(|expr| format!("policy {name} has {verb} `{expr}`, and {who} {}", expr.reason(user)));
+        let rule = known.rules.policy(name).map(|policy| {
+            let expr = policy.expr(right);
+            format!("policy {name} has {verb} `{expr}`, and {who} {}", expr.reason_in(user, policy.tenant))
+        });
         let mut reason = match (decision, rule) {
             (Decision::Unknown, _) if is_only_inherited => format!("policy {name} is not defined for {who}"),
             (Decision::Unknown, _) | (_, None) => format!("policy {name} is attached, but not defined for this volume"),

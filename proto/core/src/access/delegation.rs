@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use super::principal::{ADMIN, FEDERATED, IdRanges, Principal, SERVICE};
 use crate::governance::{Change, Expr, GOVERNANCE, audit, governs, protection, rules, service_users};
 use crate::ids::{PrincipalId, TenantId};
+use crate::level::FeatureLevel;
+use crate::machine::has_level;
 use crate::refusal::Refusal;
 use crate::site::access_keys::GATEWAY;
 use crate::site::records;
@@ -60,7 +62,8 @@ pub(crate) fn check_sign_in(
 /// The store failed, or a record does not decode.
 pub fn check_rule(view: &dyn View, by: PrincipalId, change: &Change) -> Result<Result<(), Refusal>, ViewError> {
     let users = trust::users(view)?;
-    for (old, new) in changed_rights(view, &users, by, change)? {
+    for (old, written) in changed_rights(view, &users, by, change)? {
+        let (old, new) = (old.for_outsiders(), written.for_outsiders());
         let mut gaining = live(&users).filter(|user| needs_given_terms(&new, user) && !old.matches(user)).peekable();
         if gaining.peek().is_none() {
             continue;
@@ -70,8 +73,8 @@ pub fn check_rule(view: &dyn View, by: PrincipalId, change: &Change) -> Result<R
         if let Some(user) = gaining.find(|user| !is_sponsored(&new, user, &users, &editors)) {
             let Principal { name, tenant, .. } = user;
             let why = format!(
-                "`{new}` would admit user {name} of tenant {tenant}, who {}, and that tenant may have given this \
-                 itself: use another group or role, admit `u:{name}` or that tenant's administrator too, or let a \
+                "`{written}` would admit user {name} of tenant {tenant}, who {}, and that tenant may have given this \
+                 itself: use another group or role, admit `u:{name}` or that tenant's administrator by name, or let a \
                  cluster administrator set the user's groups with `weft user set {name}`",
                 new.reason(user)
             );
@@ -145,7 +148,8 @@ fn is_sponsored(expr: &Expr, user: &Principal, users: &[User], editors: &BTreeMa
         .any(|other| !needs_given_terms(expr, other) || !may_be_self_made(other))
 }
 
-/// The expressions that hold in the volumes of tenant 0, each with what it belongs to.
+/// The expressions that hold in the volumes of tenant 0, as they apply to a tenant's users, each with what it
+/// belongs to.
 fn shared_rights(view: &dyn View) -> Result<Vec<(String, Expr)>, ViewError> {
     let mut all = Vec::new();
     for policy in rules(view)?.policies.into_iter().filter(|policy| policy.tenant.0 == 0) {
@@ -156,6 +160,13 @@ fn shared_rights(view: &dyn View) -> Result<Vec<(String, Expr)>, ViewError> {
     for volume in records::volumes(view)?.into_iter().filter(|volume| volume.tenant.0 == 0) {
         let what = format!("a protected alias in volume {}", volume.name);
         all.extend(protection::list(view, volume.slot)?.into_iter().map(|each| (what.clone(), each.approvers)));
+    }
+
+    // Earlier entries must be replayed as the release that wrote them applied them.
+    if has_level(view, FeatureLevel::REFERENCES)? {
+        for (_, expr) in &mut all {
+            *expr = expr.for_outsiders();
+        }
     }
     Ok(all)
 }

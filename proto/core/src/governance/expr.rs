@@ -8,7 +8,13 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::access::principal::{MAX_NAME_LEN, Principal};
+use super::GOVERNANCE;
+use crate::access::principal::{ADMIN, MAX_NAME_LEN, Principal};
+use crate::ids::TenantId;
+use crate::site::access_keys::GATEWAY;
+
+/// The roles that each tenant gives for itself.
+const TENANT_ROLES: [&str; 3] = [ADMIN, GOVERNANCE, GATEWAY];
 
 /// The longest expression.
 pub const MAX_EXPR_BYTES: usize = 4096;
@@ -48,8 +54,32 @@ impl Default for Expr {
 
 impl Expr {
     /// Whether a user satisfies it. A service user satisfies no negation: an excluded member could act through it.
+    ///
+    /// This ignores tenants. Use [`Expr::admits`] to decide access.
     pub fn matches(&self, user: &Principal) -> bool {
         self.0.matches(user)
+    }
+
+    /// Whether a user satisfies it as a rule of `tenant`. The roles `admin`, `governance` and `gateway` admit only the
+    /// users of that tenant and of tenant 0. Their negations exclude the users of every tenant.
+    pub fn admits(&self, user: &Principal, tenant: TenantId) -> bool {
+        self.matches(user) && (!has_foreign_role(user, tenant) || self.for_outsiders().matches(user))
+    }
+
+    /// As [`Expr::reason`], for the result of [`Expr::admits`].
+    pub fn reason_in(&self, user: &Principal, tenant: TenantId) -> String {
+        if !has_foreign_role(user, tenant) || !self.matches(user) {
+            self.reason(user)
+        } else if self.admits(user, tenant) {
+            self.for_outsiders().reason(user)
+        } else {
+            format!("has that role only within tenant {}", user.tenant)
+        }
+    }
+
+    /// What it means for the users of other tenants than its own and tenant 0.
+    pub(crate) fn for_outsiders(&self) -> Expr {
+        Expr(self.0.for_outsiders(false))
     }
 
     /// The facts about a user that decide the result, such as `is in group risk`.
@@ -76,7 +106,22 @@ impl Expr {
     }
 }
 
+fn has_foreign_role(user: &Principal, tenant: TenantId) -> bool {
+    ![TenantId(0), tenant].contains(&user.tenant) && user.roles.iter().any(|role| TENANT_ROLES.contains(&role.as_str()))
+}
+
 impl Node {
+    fn for_outsiders(&self, is_negated: bool) -> Node {
+        let each = |terms: &[Node]| -> Vec<Node> { terms.iter().map(|term| term.for_outsiders(is_negated)).collect() };
+        match self {
+            Node::Role(name) if !is_negated && TENANT_ROLES.contains(&name.as_str()) => Node::Any(Vec::new()),
+            Node::Public | Node::User(_) | Node::Group(_) | Node::Role(_) => self.clone(),
+            Node::Not(inner) => Node::Not(Box::new(inner.for_outsiders(!is_negated))),
+            Node::All(terms) => Node::All(each(terms)),
+            Node::Any(terms) => Node::Any(each(terms)),
+        }
+    }
+
     fn alternatives(&self) -> &[Node] {
         match self {
             Node::Any(terms) => terms,

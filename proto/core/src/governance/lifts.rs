@@ -84,7 +84,7 @@ impl LiftRequest {
 pub fn may_lift(rules: &Rules, policy: &str, user: &Principal, tenant: TenantId) -> bool {
     match rules.policy(policy) {
         _ if user.is_service() => false,
-        Some(policy) => user.sees(tenant) && user.sees(policy.tenant) && policy.approvers.matches(user),
+        Some(policy) => user.sees(tenant) && user.sees(policy.tenant) && policy.approvers.admits(user, policy.tenant),
         None => governs(user, tenant),
     }
 }

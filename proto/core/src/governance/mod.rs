@@ -6,6 +6,7 @@
 pub mod audit;
 pub mod catalog;
 mod change;
+pub mod decisions;
 pub mod doubts;
 pub mod erasures;
 mod expr;

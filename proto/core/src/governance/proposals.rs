@@ -65,6 +65,12 @@ pub struct Proposal {
 impl Proposal {
     fn is_decided_by(&self, view: &dyn View, user: &Principal) -> Result<bool, ViewError> {
         let AliasMove { slot, path_in_volume, alias, .. } = &self.change;
+        Ok(self.matches_approver(view, user)? && !protection::is_foreign(view, *slot, path_in_volume, alias, user)?)
+    }
+
+    /// The state machine's test, which released logs depend on. The leader adds [`super::decisions::check`].
+    fn matches_approver(&self, view: &dyn View, user: &Principal) -> Result<bool, ViewError> {
+        let AliasMove { slot, path_in_volume, alias, .. } = &self.change;
         let protection = protection::find(view, *slot, path_in_volume, alias)?;
         let is_other_person = user.id != self.user && !user.is_service();
         Ok(is_other_person && user.sees(self.tenant) && protection.is_some_and(|its| its.approvers.matches(user)))
@@ -184,10 +190,8 @@ fn decidable(cx: &mut Context<'_, '_>, id: u64, state: RequestState) -> Result<P
     let found = found.filter(|proposal| user.sees(proposal.tenant));
     let proposal = found.ok_or_else(|| invalid(format!("there is no request {id}")))?;
 
-    let allowed = match state {
-        Revoked => proposal.is_shown_to(cx.out, &user)?,
-        _ => proposal.is_decided_by(cx.out, &user)?,
-    };
+    let may_withdraw = state == Revoked && (user.id == proposal.user || governs(&user, proposal.tenant));
+    let allowed = may_withdraw || proposal.matches_approver(cx.out, &user)?;
     match (proposal.state, state) {
         _ if !allowed && user.id == proposal.user => Err(refused("a proposal is never decided by its author".into())),
         _ if !allowed && user.is_service() => Err(refused("a service user decides no proposal".into())),

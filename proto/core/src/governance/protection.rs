@@ -6,7 +6,7 @@
 use super::change::{Context, refused};
 use super::{Expr, audit, governs};
 use crate::access::principal::{Principal, check_name};
-use crate::ids::{SlotId, VolumeId};
+use crate::ids::{SlotId, TenantId, VolumeId};
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
 use crate::site::{Volume, records};
@@ -55,9 +55,18 @@ impl Protection {
     ///
     /// # Errors
     /// [`Refusal::NotTrusted`].
+    #[deprecated(note = "use `check_move_in`, which confines a tenant's roles to that tenant")]
     pub fn check_move(&self, user: &Principal) -> Result<(), Refusal> {
+        self.check_move_in(user, user.tenant)
+    }
+
+    /// Checks that a user may move or remove the alias, in a volume of `tenant`.
+    ///
+    /// # Errors
+    /// [`Refusal::NotTrusted`].
+    pub fn check_move_in(&self, user: &Principal, tenant: TenantId) -> Result<(), Refusal> {
         let Protection { alias, approvers, .. } = self;
-        if approvers.matches(user) {
+        if approvers.admits(user, tenant) {
             return Ok(());
         }
 
@@ -77,6 +86,21 @@ pub fn list(view: &dyn View, slot: SlotId) -> Result<Vec<Protection>, ViewError>
 
 pub(super) fn find(view: &dyn View, slot: SlotId, path: &str, alias: &str) -> Result<Option<Protection>, ViewError> {
     Ok(list(view, slot)?.into_iter().find(|each| each.path == path && each.alias == alias))
+}
+
+/// Whether a user matches the approvers of an alias only by a role that does not hold in the alias's volume.
+pub(super) fn is_foreign(
+    view: &dyn View,
+    slot: SlotId,
+    path: &str,
+    alias: &str,
+    user: &Principal,
+) -> Result<bool, ViewError> {
+    let Some(Protection { approvers, .. }) = find(view, slot, path, alias)? else { return Ok(false) };
+    if !approvers.matches(user) || approvers.admits(user, TenantId(0)) {
+        return Ok(false);
+    }
+    Ok(!records::volumes(view)?.iter().any(|volume| volume.slot == slot && volume.tenant == user.tenant))
 }
 
 /// A path's owner hands an alias over. From then on, its approvers decide who moves it. Governors may do both.

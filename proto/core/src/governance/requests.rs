@@ -81,6 +81,12 @@ impl RequestState {
 impl AccessRequest {
     /// Whether a user may approve or deny it.
     pub fn is_decided_by(&self, user: &Principal, rules: &Rules) -> bool {
+        let is_admitted = rules.policy(&self.policy).is_some_and(|policy| policy.approvers.admits(user, policy.tenant));
+        is_admitted && self.matches_approver(user, rules)
+    }
+
+    /// The state machine's test, which released logs depend on. The leader adds [`super::decisions::check`].
+    fn matches_approver(&self, user: &Principal, rules: &Rules) -> bool {
         let policy = rules.policy(&self.policy).filter(|policy| user.sees(policy.tenant) && user.sees(self.tenant));
         user.id != self.user && !user.is_service() && policy.is_some_and(|policy| policy.approvers.matches(user))
     }
@@ -171,8 +177,8 @@ pub(super) fn decide(cx: &mut Context<'_, '_>, id: u64, state: RequestState) -> 
     let request = found
         .filter(|request| user.sees(request.tenant))
         .ok_or_else(|| invalid(format!("there is no request {id}")))?;
-    let allowed =
-        if state == Revoked { request.is_shown_to(&user, &cx.rules) } else { request.is_decided_by(&user, &cx.rules) };
+    let may_withdraw = state == Revoked && (user.id == request.user || governs(&user, request.tenant));
+    let allowed = may_withdraw || request.matches_approver(&user, &cx.rules);
     match (request.state, state) {
         _ if !allowed && user.id == request.user => Err(refused("a request is never decided by its author".into())),
         _ if !allowed && user.is_service() => Err(refused("a service user decides no request".into())),

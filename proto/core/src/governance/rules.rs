@@ -164,7 +164,7 @@ impl Rules {
         let Some(policy) = self.policy(policy).filter(|policy| [TenantId(0), tenant].contains(&policy.tenant)) else {
             return Decision::Unknown;
         };
-        if policy.expr(right).matches(user) {
+        if policy.expr(right).admits(user, policy.tenant) {
             return Decision::Matches;
         }
         let granted = |grant: &&Grant| grant.user == user.id && grant.policy == policy.name && now < grant.until;

@@ -29,6 +29,23 @@ fn an_expression_names_the_facts_that_decide() {
 }
 
 #[test]
+fn a_tenants_roles_pass_only_its_own_rules() {
+    use crate::ids::TenantId;
+
+    let lena = Principal { tenant: TenantId(1), roles: vec!["admin".into(), GOVERNANCE.into()], ..user("lena", &[]) };
+    for (text, in_cluster, in_tenant) in [
+        ("r:governance | r:admin", false, true),
+        ("r:admin | u:lena", true, true),
+        ("!r:admin", false, false),
+        ("!!r:admin", false, true),
+    ] {
+        let expr: Expr = text.parse().unwrap();
+        assert_eq!([0, 1].map(|tenant| expr.admits(&lena, TenantId(tenant))), [in_cluster, in_tenant], "{text}");
+        assert_eq!(expr.admits(&Principal { tenant: TenantId(0), ..lena.clone() }, TenantId(1)), in_tenant, "{text}");
+    }
+}
+
+#[test]
 fn a_syntax_error_has_its_position() {
     let deep = "!".repeat(MAX_EXPR_DEPTH + 1) + "p";
     let long = "p|".repeat(MAX_EXPR_BYTES / 3) + "p";

@@ -110,8 +110,11 @@ pub(crate) async fn show(
 
     // A protection takes the place of the directory's permissions.
     let caller = fs.client().whoami().await?;
+    let tenant = Box::pin(fs.locate(&path)).await?.volume.info().tenant;
     let may_move = |alias: &str| match (protections.get(alias), &caller) {
-        (Some(approvers), Whoami::User(user)) => rights.is_mutable && rights.passes_policies && approvers.matches(user),
+        (Some(approvers), Whoami::User(user)) => {
+            rights.is_mutable && rights.passes_policies && approvers.admits(user, tenant)
+        }
         _ => rights.may_write() && alias != LATEST && matches!(alias.parse::<Ref>(), Ok(Ref::Alias(_))),
     };
     let may_move_any = rights.may_write() || protections.keys().any(|alias| may_move(alias.as_str()));

@@ -533,3 +533,27 @@ fn a_correction_changes_no_more_records_than_a_command_may() {
 
     assert_eq!([2000; 3].map(|now| cluster.rewind(now)), [MAX_CHANGES / 2, MAX_CHANGES / 2, 0]);
 }
+
+#[test]
+fn a_tenants_governor_decides_no_request_under_the_clusters_policy() {
+    let mut cluster = Cluster::new();
+    let policy = Change::SetPolicy { name: "p".into(), create: true, update: PolicyUpdate::default() };
+    cluster.govern(ADMIN, policy).unwrap();
+    let ada = cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap().id;
+    let request = Change::Request { policy: "p".into(), path: "/".into(), reason: "work".into(), seconds: 600 };
+    cluster.govern(ada, request).unwrap();
+
+    let roles = vec![governance::GOVERNANCE.into()];
+    let principal = Principal { name: "gina".into(), tenant: TenantId(1), roles, ..Principal::default() };
+    cluster.apply(SiteCommand::Trust(TrustCommand::AddUser { principal, until: FUTURE })).unwrap();
+    let gina = crate::site::trust::users(&cluster.records).unwrap().pop().unwrap().principal;
+    let rules = governance::rules(&cluster.records).unwrap();
+    assert!(requests::list(&cluster.records, &rules, Some(&gina)).unwrap().is_empty());
+
+    let may = |cluster: &Cluster, by, state| {
+        governance::decisions::check(&cluster.records, by, &Change::Decide { id: 1, state }).unwrap().is_ok()
+    };
+    for state in [RequestState::Approved, RequestState::Denied, RequestState::Revoked] {
+        assert!(may(&cluster, ADMIN, state) && !may(&cluster, gina.id, state), "{state:?}");
+    }
+}

@@ -1,0 +1,73 @@
+//! What the leader checks before it proposes an approver's decision. The state machine cannot, because it must replay
+//! the logs of earlier releases as they applied them.
+
+use super::proposals::Proposal;
+use super::requests::{AccessRequest, RequestState};
+use super::{Change, governs, protection, rules};
+use crate::access::principal::Principal;
+use crate::ids::{PrincipalId, TenantId};
+use crate::keys;
+use crate::refusal::Refusal;
+use crate::site::{access_keys, records};
+use crate::view::{View, ViewError};
+
+/// Whether [`check`] may refuse a change.
+pub fn is_checked(change: &Change) -> bool {
+    matches!(
+        change,
+        Change::Decide { .. } | Change::DecideProposal { .. } | Change::ApproveProposal { .. } | Change::Protect { .. }
+    )
+}
+
+/// Refuses an approver whose role holds only in another tenant.
+///
+/// # Errors
+/// The store failed, or a record does not decode.
+pub fn check(view: &dyn View, by: PrincipalId, change: &Change) -> Result<Result<(), Refusal>, ViewError> {
+    let author = match change {
+        Change::Protect { by: author, .. } if by.0 == 0 => *author,
+        _ => by,
+    };
+    let Some(user) = access_keys::user(view, author)?.map(|user| user.principal) else { return Ok(Ok(())) };
+
+    if uses_foreign_role(view, &user, change)? {
+        let why = "your role applies only within your tenant: ask the cluster's approvers".into();
+        return Ok(Err(Refusal::NotTrusted { why }));
+    }
+    Ok(Ok(()))
+}
+
+fn uses_foreign_role(view: &dyn View, user: &Principal, change: &Change) -> Result<bool, ViewError> {
+    let withdraws = |author: PrincipalId, tenant: TenantId| {
+        let is_revocation = matches!(
+            change,
+            Change::Decide { state: RequestState::Revoked, .. }
+                | Change::DecideProposal { state: RequestState::Revoked, .. }
+        );
+        is_revocation && (user.id == author || governs(user, tenant))
+    };
+
+    match change {
+        Change::Decide { id, .. } => {
+            let found = records::get::<AccessRequest>(view, &keys::site_request(*id))?;
+            let Some(request) = found.filter(|each| !withdraws(each.user, each.tenant)) else { return Ok(false) };
+            let rules = rules(view)?;
+            let policy = rules.policy(&request.policy).filter(|policy| policy.approvers.matches(user));
+            Ok(user.sees(request.tenant) && policy.is_some_and(|policy| !policy.approvers.admits(user, policy.tenant)))
+        }
+        Change::DecideProposal { id, .. } | Change::ApproveProposal { id } => {
+            let found = records::get::<Proposal>(view, &keys::site_proposal(*id))?;
+            match found.filter(|each| user.sees(each.tenant) && !withdraws(each.user, each.tenant)) {
+                Some(Proposal { change, .. }) => {
+                    protection::is_foreign(view, change.slot, &change.path_in_volume, &change.alias, user)
+                }
+                None => Ok(false),
+            }
+        }
+        Change::Protect { update, .. } => match records::volume(view, update.volume)? {
+            Some(volume) => protection::is_foreign(view, volume.slot, &update.path, &update.alias, user),
+            None => Ok(false),
+        },
+        _ => Ok(false),
+    }
+}
