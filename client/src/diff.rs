@@ -480,9 +480,10 @@ async fn names(volume: Volume, cred: Cred, dir: Ino, mut inos: BTreeSet<Ino>) ->
     Ok(found)
 }
 
-/// Maps ESTALE and EACCES to `None`.
+/// Maps ESTALE and EACCES to `None`, unless the credential has ended.
 fn if_accessible<T>(answer: Result<T>) -> Result<Option<T>> {
     match answer {
+        Err(error) if error.reason().rejects_credential() => Err(error),
         Err(error) if [ESTALE, EACCES].contains(&error.errno()) => Ok(None),
         answer => answer.map(Some),
     }

@@ -90,8 +90,9 @@ impl Error {
         is_remote && self.is_any(&[Errno::IO, Errno::AGAIN]) || self.reason() == Reason::Replaced
     }
 
+    /// Whether this object is closed to the caller. A rejected credential says nothing about the object.
     pub(crate) fn is_denied(&self) -> bool {
-        self.is_any(&[Errno::ACCESS, Errno::PERM])
+        self.is_any(&[Errno::ACCESS, Errno::PERM]) && !self.reason().rejects_credential()
     }
 
     pub(crate) fn is_unwritable(&self) -> bool {
@@ -183,5 +184,19 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T>
         Ok(result) => result,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         Err(_) => Err(Error::Program("the process is shutting down".into())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_search_fails_once_the_credential_has_ended() {
+        let search = |refusal: Refusal| visible::<()>(Err(Error::Request(refusal.into())));
+        assert!(matches!(search(Refusal::Denied), Ok(None)));
+        for reason in [Reason::CredentialExpired, Reason::CredentialUnknown, Reason::UserRevoked] {
+            assert!(search(Refusal::new(reason, "ada")).is_err(), "{reason:?}");
+        }
     }
 }

@@ -102,6 +102,7 @@ impl From<weft_dataops::Error> for Error {
 
         let cause = match Errno::from_raw_os_error(error.errno()) {
             _ if error.is_transient() => Cause::Unavailable,
+            _ if error.reason().rejects_credential() => Cause::Unauthenticated,
             Errno::NOENT | Errno::STALE | Errno::NOTDIR => Cause::Missing,
             Errno::ACCESS | Errno::PERM | Errno::ROFS => Cause::Denied,
             Errno::EXIST => Cause::Exists,

@@ -37,6 +37,7 @@ pub(super) async fn render(fs: &Fs, root: &Path) -> Result<Artifacts> {
     let mut budget = MAX_ENTRIES;
     while let Some(dir) = dirs.pop_front().filter(|_| budget > 0) {
         let entries: Vec<fs::DirEntry> = match fs.read_dir(&dir).await {
+            Err(error) if error.cause.reason().rejects_credential() => return Err(error.into()),
             Err(error) if [Errno::NOENT, Errno::ACCESS].contains(&Errno::from_raw_os_error(error.errno())) => continue,
             entries => entries?.take(budget).try_collect().await?,
         };

@@ -81,6 +81,7 @@ pub(super) async fn form(
 /// `None` if there are too many to examine.
 async fn writable_models(tracking: &Tracking) -> Result<Option<Vec<String>>> {
     let entries: Vec<DirEntry> = match tracking.fs().read_dir(&tracking.roots().models).await {
+        Err(error) if error.cause.reason().rejects_credential() => return Err(error.into()),
         Err(error) if [Errno::NOENT, Errno::ACCESS].contains(&Errno::from_raw_os_error(error.errno())) => Vec::new(),
         entries => entries?.take(MAX_EXAMINED + 1).try_collect().await?,
     };
