@@ -19,7 +19,7 @@ pub fn is_checked(change: &Change) -> bool {
     )
 }
 
-/// Refuses an approver whose role holds only in another tenant.
+/// Refuses an approver whose role holds only in another tenant, and a grant to a revoked user.
 ///
 /// # Errors
 /// The store failed, or a record does not decode.
@@ -33,6 +33,16 @@ pub fn check(view: &dyn View, by: PrincipalId, change: &Change) -> Result<Result
     if uses_foreign_role(view, &user, change)? {
         let why = "your role applies only within your tenant: ask the cluster's approvers".into();
         return Ok(Err(Refusal::NotTrusted { why }));
+    }
+
+    if let Change::Decide { id, state: RequestState::Approved } = change
+        && let Some(request) = records::get::<AccessRequest>(view, &keys::site_request(*id))?
+        && request.state == RequestState::Pending
+        && request.is_decided_by(&user, &rules(view)?)
+        && access_keys::user(view, request.user)?.is_none_or(|requester| requester.revoked)
+    {
+        let why = format!("the user who made request {id} is revoked: end it with `weft access deny {id}`");
+        return Ok(Err(Refusal::Invalid { why }));
     }
     Ok(Ok(()))
 }

@@ -556,4 +556,9 @@ fn a_tenants_governor_decides_no_request_under_the_clusters_policy() {
     for state in [RequestState::Approved, RequestState::Denied, RequestState::Revoked] {
         assert!(may(&cluster, ADMIN, state) && !may(&cluster, gina.id, state), "{state:?}");
     }
+
+    // A leaver's request can only be ended.
+    let name = access_keys::user(&cluster.records, ada).unwrap().unwrap().principal.name;
+    cluster.apply(SiteCommand::Trust(TrustCommand::RevokeUser { name })).unwrap();
+    assert!(!may(&cluster, ADMIN, RequestState::Approved) && may(&cluster, ADMIN, RequestState::Denied));
 }
