@@ -7,12 +7,11 @@ use weft_client::fs::Fs;
 use weft_client::site::NodeStatus;
 use weft_client::stall::{LONG_GRACE, StallTimer, stalled};
 use weft_client::{Client, Error, Refusal, Snapshot, Timestamp, UnfinishedPromotion, Volume};
-use weft_dataops::iceberg::ForeignTables;
 use weft_dataops::locate::{CopyPlace, copy_place};
 use weft_dataops::promotion::{self, Promoted};
 
-use super::usage;
 use super::volume::{VolumeJson, default_junction, guard_releases, held_releases, with_junction_hint};
+use super::{foreign_tables, usage};
 use crate::args::{ConnectArgs, SnapshotName};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
@@ -80,7 +79,7 @@ pub(crate) async fn clone(
     super::governance::tenant::allocate(&client, made.info().tenant).await;
     note_moved_policies(&made, &source).await;
     super::governance::not_strict::warn_of_junction(&client, at.as_ref()).await;
-    warn_of_foreign_tables(&client, name, &snapshot.volume).await;
+    foreign_tables::warn_of_clone(&client, name, &snapshot.volume).await;
 
     let mut shown = VolumeJson::from(made.info());
     shown.junction = at.as_ref().map(ClusterPath::to_string);
@@ -106,34 +105,6 @@ async fn note_moved_policies(clone: &Volume, origin: &Volume) {
         for policy in policies {
             output::note(format!("policy {policy} holds at {path} too, which has since moved in volume {name}"));
         }
-    }
-}
-
-/// Tables with absolute paths still lead to the origin's files. The clone exists already, so a failure is only noted.
-async fn warn_of_foreign_tables(client: &Client, clone: &str, origin: &str) {
-    let search = async { ForeignTables::find(&Fs::of_volume(client.clone(), system::cred(), clone).await?).await };
-    let found = search.await.unwrap_or_default();
-    let some = |dirs: &[String]| match dirs {
-        [] => None,
-        [only] => Some(format!("{only:?}")),
-        [first, rest @ ..] => Some(format!("{first:?} and {} more", rest.len())),
-    };
-
-    let danger = format!("in the clone still changes or deletes the files of volume {origin}");
-    if let Some(dirs) = some(&found.iceberg) {
-        output::note(format!(
-            "warning: another catalog's Iceberg tables are at {dirs}. A write or a purge through that catalog {danger}: \
-             register them with Weft's catalog instead"
-        ));
-    } else if !found.is_complete {
-        output::note(format!(
-            "not all of the volume was searched for Iceberg tables of other catalogs: a write to such a table {danger}"
-        ));
-    }
-    if let Some(dirs) = some(&found.spark_streams) {
-        output::note(format!(
-            "warning: Spark finds no rows in a clone of a stream's output, as at {dirs}: publish it as a dataset instead"
-        ));
     }
 }
 
@@ -331,6 +302,7 @@ async fn report_swap(client: &Client, promoted: &Promoted, before: &str, json: b
     if client.is_authenticated() {
         output::note("owners are those of the new contents: repeat later hand-overs, and add later shares again");
     }
+    foreign_tables::warn_of_swap(client, now).await;
 
     if json {
         let known = async |name: &str| -> Result<VolumeJson, Failure> {

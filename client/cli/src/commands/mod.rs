@@ -12,6 +12,7 @@ mod cp;
 mod du;
 mod enrol;
 mod existing;
+mod foreign_tables;
 mod fsck;
 pub(crate) mod gateway;
 mod gateway_credential;

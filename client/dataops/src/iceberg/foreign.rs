@@ -1,4 +1,4 @@
-//! Finds the tables that a clone does not separate from its origin, since they name their files by absolute paths.
+//! Finds the tables that Weft's catalog does not manage, and that a clone or a promotion can therefore harm.
 
 use std::time::Duration;
 
@@ -24,6 +24,8 @@ pub struct ForeignTables {
     pub iceberg: Vec<String>,
     /// The directories that Spark's streams write to.
     pub spark_streams: Vec<String>,
+    /// The directories of Delta tables.
+    pub delta: Vec<String>,
     /// Whether the search has seen every directory that the user may read.
     pub is_complete: bool,
 }
@@ -31,6 +33,7 @@ pub struct ForeignTables {
 enum Seen {
     Iceberg,
     SparkStream,
+    Delta,
     Subdirectories(Vec<Dir>),
 }
 
@@ -56,6 +59,7 @@ impl ForeignTables {
                 match seen? {
                     Some(Seen::Iceberg) => found.iceberg.push(path),
                     Some(Seen::SparkStream) => found.spark_streams.push(path),
+                    Some(Seen::Delta) => found.delta.push(path),
                     Some(Seen::Subdirectories(below)) => level.extend(below),
                     None => {}
                 }
@@ -70,8 +74,11 @@ impl ForeignTables {
 
 async fn look(dir: &Dir) -> Result<Seen> {
     let [pointer, delta, spark, metadata] = dir.entries([POINTER, DELTA_LOG, SPARK_LOG, METADATA_DIR]).await?;
-    if pointer.is_some() || delta.is_some() {
+    if pointer.is_some() {
         return Ok(Seen::Subdirectories(Vec::new()));
+    }
+    if delta.is_some() {
+        return Ok(Seen::Delta);
     }
     if spark.is_some() {
         return Ok(Seen::SparkStream);

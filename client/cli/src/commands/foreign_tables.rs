@@ -1,0 +1,51 @@
+//! Warns of tables whose formats cannot follow a clone or a promotion. That is done by then, so nothing here fails.
+
+use weft_client::Client;
+use weft_client::fs::Fs;
+use weft_dataops::iceberg::ForeignTables;
+
+use crate::{output, system};
+
+/// Tables with absolute paths still lead to the origin's files.
+pub(super) async fn warn_of_clone(client: &Client, clone: &str, origin: &str) {
+    let found = find(client, clone).await;
+
+    let danger = format!("in the clone still changes or deletes the files of volume {origin}");
+    if let Some(dirs) = some(&found.iceberg) {
+        output::note(format!(
+            "warning: another catalog's Iceberg tables are at {dirs}. A write or a purge through that catalog {danger}: \
+             register them with Weft's catalog instead"
+        ));
+    } else if !found.is_complete {
+        output::note(format!(
+            "not all of the volume was searched for Iceberg tables of other catalogs: a write to such a table {danger}"
+        ));
+    }
+    if let Some(dirs) = some(&found.spark_streams) {
+        output::note(format!(
+            "warning: Spark finds no rows in a clone of a stream's output, as at {dirs}: publish it as a dataset instead"
+        ));
+    }
+}
+
+/// A Delta commit does not name its predecessor, so neither a client nor Weft can tell that it is for another history.
+pub(super) async fn warn_of_swap(client: &Client, volume: &str) {
+    if let Some(dirs) = some(&find(client, volume).await.delta) {
+        output::note(format!(
+            "warning: restart the jobs that use the Delta tables at {dirs}: they would apply changes to the former rows"
+        ));
+    }
+}
+
+async fn find(client: &Client, volume: &str) -> ForeignTables {
+    let search = async { ForeignTables::find(&Fs::of_volume(client.clone(), system::cred(), volume).await?).await };
+    Box::pin(search).await.unwrap_or_default()
+}
+
+fn some(dirs: &[String]) -> Option<String> {
+    match dirs {
+        [] => None,
+        [only] => Some(format!("{only:?}")),
+        [first, rest @ ..] => Some(format!("{first:?} and {} more", rest.len())),
+    }
+}
