@@ -141,7 +141,9 @@ def test_an_unchanged_client_and_a_login_outlast_their_first_secrets(issuer, gat
         weft("logout", "--context", "second", env=job)
 
         # A token gives no lasting secret.
-        assert json.loads(weft("key", "create", "--json", env=job))["expires_at"] <= time.time() + 86_400
+        for lifetime in [], ["--for", "1h"]:
+            made = json.loads(weft("key", "create", *lifetime, "--json", env=job))
+            assert made["expires_at"] <= time.time() + LIFETIME_S
     finally:
         weft("logout", env=job)
 

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryStreamExt;
 use futures::future::Either;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -51,6 +52,7 @@ use crate::storage::{self, Storage, StorageService, TierStores};
 use crate::trust::admin::TrustAdmin;
 use crate::trust::audit::Writer as AuditWriter;
 use crate::trust::auth::AuthLayer;
+use crate::trust::connection::Accepted;
 use crate::trust::expired::ExpiredRenewal;
 use crate::trust::{Audit, KeyStore, renew};
 
@@ -440,7 +442,7 @@ impl Components {
         let task = tokio::spawn(async move {
             let _ending = ending;
             let stopping = async move { stopped(&mut stop).await };
-            if let Err(error) = router.serve_with_incoming_shutdown(links, stopping).await {
+            if let Err(error) = router.serve_with_incoming_shutdown(links.map_ok(Accepted), stopping).await {
                 tracing::error!(%error, "serve");
             }
         });

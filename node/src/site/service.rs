@@ -353,7 +353,8 @@ impl Site for SiteService {
         self.at_leader(request, admin::trust, |mut to, request| Box::pin(async move { to.trust(request).await })).await
     }
 
-    async fn keys(&self, request: Request<pb::KeysRequest>) -> Result<Response<pb::KeysReply>, Status> {
+    async fn keys(&self, mut request: Request<pb::KeysRequest>) -> Result<Response<pb::KeysReply>, Status> {
+        crate::trust::access_keys::limit_to_certificate(&mut request);
         let keys = crate::trust::access_keys::keys;
         self.at_leader(request, keys, |mut to, request| Box::pin(async move { to.keys(request).await })).await
     }

@@ -1,6 +1,7 @@
 //! Requests about access keys and sessions, on the leader of the system group.
 
 use futures::future::BoxFuture;
+use tonic::Request;
 use weft_core::access::group_gids;
 use weft_core::access::principal::{IdRanges, NOBODY, Principal};
 use weft_core::entry::Cred;
@@ -20,7 +21,8 @@ use weft_proto::pb::{self, keys_request::Ask};
 use weft_proto::trust::{Name, UserName};
 
 use super::admin::{check_key, failed, invalid, linear, random_secret, record, sign};
-use super::token;
+use super::connection::Connection;
+use super::{auth, token};
 use crate::meta::Group;
 use crate::site::lead::{Act, ClusterLeader};
 
@@ -84,6 +86,28 @@ pub(crate) fn keys<'a>(
             Ask::SignIn(person) => super::sign_in::sign_in(&keys, person).await,
         }
     })
+}
+
+/// Ends a key that a service user makes for itself with the certificate that asks for it, so that a job whose binding has
+/// ended cannot extend its access. Call it before forwarding: the leader sees only this node's certificate.
+pub(crate) fn limit_to_certificate(request: &mut Request<pb::KeysRequest>) {
+    if !auth::who(request).user().is_some_and(|user| user.principal.is_service()) {
+        return;
+    }
+    let until = request.extensions().get::<Connection>().and_then(|connection| connection.until);
+
+    let ask = &mut request.get_mut().ask;
+    if let Some(Ask::Create(user)) = ask {
+        let user = std::mem::take(user);
+        *ask = Some(Ask::Issue(pb::IssueKey { user, ..pb::IssueKey::default() }));
+    }
+
+    // A gateway's certificate for the user is short, and the key in `made_with` is the limit instead.
+    if let Some(Ask::Issue(issue)) = ask
+        && issue.made_with.is_none()
+    {
+        issue.not_after = issue.not_after.into_iter().chain(until).min();
+    }
 }
 
 impl Keys<'_> {

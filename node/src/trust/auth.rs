@@ -24,6 +24,7 @@ use weft_core::refusal::{Reason, Refusal};
 use weft_proto::trust::{Name, Peer, Permit, Permits, UserName, Who};
 use weft_proto::{pb, status};
 
+use super::connection::Connection;
 use super::known_users::Standing;
 use super::{Audit, KeyStore};
 pub use crate::deprecated::trust_auth::*;
@@ -236,6 +237,10 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
+        if let Some(peer) = request.extensions().get::<Connection>().map(|connection| connection.peer.clone()) {
+            request.extensions_mut().insert(peer);
+        }
+
         let peer = self.authorizer.update_peer(&mut request);
         let Some(key_store) = self.authorizer.key_store_if_unsure(&peer.who).cloned() else {
             return self.serve(peer, request);

@@ -14,6 +14,7 @@ pub mod auth;
 pub mod authority;
 pub mod bootstrap;
 pub mod capability;
+pub(crate) mod connection;
 pub(crate) mod expired;
 mod jobs;
 pub mod key_store;

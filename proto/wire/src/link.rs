@@ -67,12 +67,13 @@ pub trait Listen: Send + Sync + 'static {
 pub struct Link {
     stream: Pin<Box<dyn Stream>>,
     peer: Peer,
+    peer_until: Option<i64>,
 }
 
 impl Link {
     /// Wraps a stream whose peer is unauthenticated.
     pub fn new(stream: impl Stream) -> Link {
-        Link { stream: Box::pin(stream), peer: Peer::default() }
+        Link { stream: Box::pin(stream), peer: Peer::default(), peer_until: None }
     }
 
     /// Attaches the peer's identity and address.
@@ -84,6 +85,15 @@ impl Link {
     /// The peer's identity and address.
     pub fn peer(&self) -> &Peer {
         &self.peer
+    }
+
+    pub(crate) fn with_peer_until(self, peer_until: Option<i64>) -> Link {
+        Link { peer_until, ..self }
+    }
+
+    /// When the certificate of an accepted connection's peer expires, in Unix seconds; `None` without one.
+    pub fn peer_until(&self) -> Option<i64> {
+        self.peer_until
     }
 }
 

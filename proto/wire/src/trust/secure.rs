@@ -24,7 +24,7 @@ use super::keys::{State, Trust};
 use super::names::Name;
 use super::permits::{Permit, Permits};
 use super::stock::is_stock_client;
-use super::verify::VerifyError;
+use super::verify::{VerifyError, good_until};
 use super::{ExpectedPeer, Peer, Who};
 use crate::link::{Accept, Dial, Link};
 
@@ -308,9 +308,10 @@ impl Listener {
             let chain = chain.iter().map(|certificate| certificate.clone().into_owned()).collect();
             Certified { trust: self.trust.clone(), state, chain, linger }
         });
+        let until = certified.as_ref().and_then(|certified| good_until(certified.chain.first()?));
         let guarded = Guarded { stream, _permit: place, end: end.map(|end| End::after(end, linger)), certified };
         // The receiver is dropped only when the node is stopping.
-        let _ = self.ready.send(Link::new(guarded).with_peer(Peer { who, from })).await;
+        let _ = self.ready.send(Link::new(guarded).with_peer(Peer { who, from }).with_peer_until(until)).await;
     }
 }
 
