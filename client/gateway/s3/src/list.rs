@@ -29,6 +29,8 @@ pub(crate) enum Node<T> {
     },
     /// A symlink to a directory. It shows as a prefix, and is not entered by a walk, which would repeat keys or loop.
     Link,
+    /// A symlink that the user may not follow. It may lead to an object, so it counts as an unreadable directory.
+    Denied,
 }
 
 /// Some entries of a directory, in the order of their names.
@@ -163,19 +165,21 @@ pub(crate) async fn list<T: Send + Sync>(tree: &impl Tree<Info = T>, query: &Que
         let wanted = shown.starts_with(query.prefix)
             && shown.as_str() > query.after
             && items.last().is_none_or(|(last, _)| last != shown);
+        let is_ahead = key.as_str() >= from || from.starts_with(&key);
         match (node, group) {
             (node, Some(_)) if wanted && !has_key(tree, &key, &node).await? => {}
             (_, Some(group)) if wanted => items.push((group, None)),
             (Node::File(info), None) if wanted => items.push((key, Some(info))),
             (Node::Directory { info, empty, .. }, None) => {
-                if !empty && (key.as_str() >= from || from.starts_with(&key)) {
+                if !empty && is_ahead {
                     stack.extend(require_readable(&key, Cursor::open(tree, key.clone(), from).await)?);
                 }
                 if wanted && tree.is_object(&key, &info).await? {
                     items.push((key, Some(info)));
                 }
             }
-            (_, Some(_)) | (Node::File(_) | Node::Link, None) => {}
+            (Node::Denied, None) if is_ahead => check_skippable(&key)?,
+            (_, Some(_)) | (Node::File(_) | Node::Link | Node::Denied, None) => {}
         }
     }
 
@@ -206,18 +210,23 @@ fn has_key<'a, T: Send + Sync>(
     })
 }
 
-/// Fails for a directory that the user may not read. `None` if that is one of Weft's own, which hold no user's objects.
+/// `None` for a directory that the user may not read, if the listing is complete without it.
 fn require_readable<T>(dir: &str, read: S3Result<T>) -> S3Result<Option<T>> {
-    let is_bookkeeping = |name: &str| name.starts_with(".weft-") || BOOKKEEPING.contains(&name);
     let read = unless_denied(read)?;
-    if read.is_none() && !dir.split('/').any(is_bookkeeping) {
-        let remedy = "use a narrower prefix, or the delimiter `/`";
-        return Err(s3_error!(
-            AccessDenied,
-            "the listing would be incomplete, since you may not read {dir:?}: {remedy}"
-        ));
+    if read.is_none() {
+        check_skippable(dir)?;
     }
     Ok(read)
+}
+
+/// Fails unless an unreadable directory is one of Weft's own, which hold no user's objects.
+fn check_skippable(dir: &str) -> S3Result<()> {
+    if dir.split('/').any(|name| name.starts_with(".weft-") || BOOKKEEPING.contains(&name)) {
+        return Ok(());
+    }
+
+    let remedy = "use a narrower prefix, or the delimiter `/`";
+    Err(s3_error!(AccessDenied, "the listing would be incomplete, since you may not read {dir:?}: {remedy}"))
 }
 
 fn not_utf8(path: &str) -> S3Error {
@@ -283,9 +292,8 @@ impl Tree for Bucket {
             Kind::Directory if follow => {
                 Some(Node::Directory { empty: false, has_files: has_files(&attr), info: attr })
             }
-            // A link that this user cannot follow leads to no object.
             Kind::Symlink => match self.fs.metadata(path).await {
-                Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => None,
+                Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Some(Node::Denied),
                 target => target
                     .found()?
                     .and_then(|target| if target.kind == Kind::Directory { Some(Node::Link) } else { node(target) }),

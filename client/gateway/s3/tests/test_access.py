@@ -84,6 +84,15 @@ def test_a_user_has_the_same_rights_as_on_a_mount(ada, gateway, s3, bucket, moun
     (mounted / "streams/f").touch()
     assert keys(user, bucket, Prefix="streams/") == ["streams/f"]
 
+    (mounted / "streams/dangling").symlink_to("nothing")
+    (mounted / "streams/link").symlink_to("../700-600-/f")
+    with pytest.raises(user.exceptions.ClientError, match='AccessDenied.*may not read "streams/link/"'):
+        keys(user, bucket, Prefix="streams/")
+    level = user.list_objects_v2(Bucket=bucket, Prefix="streams/", Delimiter="/")
+    assert {"Prefix": "streams/link/"} in level["CommonPrefixes"]
+    assert status(user.list_objects_v2, Bucket=bucket, Prefix="streams/link/", Delimiter="/") == 403
+    assert keys(user, bucket, Prefix="streams/d") == []
+
     mounted.parent.chmod(0o755)
     assert status(user.create_bucket, Bucket="not-allowed") == 403
 
