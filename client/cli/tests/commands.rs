@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use weft_client::{
-    Client, ClientEnv, ConnectOptions, Connector, Cred, Ino, Name, SlotId, SlotRef, SpaceId, process_cred,
+    Client, ClientEnv, ConnectOptions, Connector, Cred, Found, Ino, Name, SlotId, SlotRef, SpaceId, process_cred,
 };
+use weft_core::access::{Acl, Who};
 
 use crate::site;
 use crate::support::PATIENCE;
@@ -154,6 +155,32 @@ fn preserve_keeps_the_times_of_symlinks() {
     }
     assert_eq!(found(&back, "link").accessed().unwrap(), modified(&tree, "link"));
     assert_ne!(modified(&plain, "link"), modified(&tree, "link"));
+}
+
+#[test]
+fn get_does_not_give_the_mask_of_an_acl_to_the_local_group() {
+    let cluster = Cluster::start();
+    let folder = tempfile::tempdir().unwrap();
+    cluster.ok(&["mkdir", "/dir"]);
+    cluster.ok(&["put", "-", "/file"]);
+
+    cluster.runtime.block_on(async {
+        let client = cluster.site.client().await;
+        let root = client.volume("root").await.unwrap();
+        let acl = Acl::from_mode(0o700).with_entry(Who::User(7), Some(7));
+        for name in ["dir", "file"] {
+            let found = root.lookup(&process_cred(), Ino::ROOT, Name::parse(name).unwrap()).await.unwrap();
+            let Found::Inode(attr) = found else { panic!("{name} is a junction") };
+            root.swap_acl(&process_cred(), &attr, name.into(), false, &acl).await.unwrap();
+        }
+        client.close().await.unwrap();
+    });
+
+    for name in ["dir", "file"] {
+        let copy = folder.path().join(name);
+        cluster.ok(&["get", "-r", &format!("/{name}"), text(&copy)]);
+        assert_eq!(copy.metadata().unwrap().permissions().mode() & 0o777, 0o700, "{name}");
+    }
 }
 
 #[test]

@@ -16,7 +16,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use weft_client::{SetAttr, SetTime, local_tree};
-use weft_core::access::{Acl, Who};
 use weft_core::ids::{ChunkId, Ino, SpaceId, VolumeId};
 use weft_core::image::browse::Tree;
 use weft_core::namespace::inode::{Extent, ExtentBody, Kind};
@@ -308,7 +307,7 @@ impl Job {
         let inode = &node.inode;
         let mode = match &inode.acl {
             _ if is_governed => inode.mode & !0o077,
-            Some(acl) => mode_without(acl, inode.mode),
+            Some(acl) => acl.narrow_mode(inode.mode),
             None => inode.mode,
         };
         Ok(SetAttr { mode: Some(mode), mtime: Some(SetTime::To(inode.mtime)), ..SetAttr::default() })
@@ -385,32 +384,4 @@ fn is_zero(file: &File, range: Range<u64>) -> io::Result<bool> {
 
 fn in_the_way(path: &Path) -> Error {
     Error::Invalid(format!("{} exists and differs: nothing is replaced, so choose another directory", path.display()))
-}
-
-/// With an ACL, the group bits of `mode` are its mask. Without it, the users that it names count as the group or as others.
-fn mode_without(acl: &Acl, mode: u16) -> u16 {
-    let rights = |who| u16::from(acl.effective(who).unwrap_or(0));
-    let users = acl.users().fold(7, |least, uid| least & rights(Who::User(uid)));
-    let groups = acl.groups().fold(7, |least, gid| least & rights(Who::Group(gid)));
-
-    let group = rights(Who::OwningGroup) & users;
-    let others = mode & users & groups;
-    (mode & !0o077) | (group << 3) | others
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_copy_without_its_acl_admits_no_more_users() {
-        let shared = Acl::from_mode(0o600).with_entry(Who::Group(7), Some(6));
-        assert_eq!(mode_without(&shared, 0o660), 0o600);
-
-        let excluding = Acl::from_mode(0o644).with_entry(Who::User(7), Some(0));
-        assert_eq!(mode_without(&excluding, 0o644), 0o600);
-
-        let open = Acl::from_mode(0o644).with_entry(Who::User(7), Some(6));
-        assert_eq!(mode_without(&open, 0o664), 0o644);
-    }
 }

@@ -40,7 +40,8 @@ impl Shared {
                     return self.share_file(&source.path, target.path(), times).await;
                 }
                 let reader = source.open(&self.fs).await?;
-                self.write_file(reader, &source.path, target, source.mode, self.options.preserve, times).await
+                let mode = if matches!(target, Target::Local(_)) { source.local_mode } else { source.mode };
+                self.write_file(reader, &source.path, target, mode, self.options.preserve, times).await
             }
         }
     }

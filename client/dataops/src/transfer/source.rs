@@ -26,6 +26,8 @@ pub(super) struct Source {
     pub(super) path: PathBuf,
     pub(super) file_type: FileType,
     pub(super) mode: u16,
+    /// The mode of a copy on this machine, which has no ACL.
+    pub(super) local_mode: u16,
     pub(super) size: u64,
     accessed: Timestamp,
     modified: Timestamp,
@@ -65,10 +67,12 @@ impl Source {
             _ => FileType::Special,
         };
 
+        let mode = (metadata.mode() & 0o7777) as u16;
         Source {
             path,
             file_type,
-            mode: (metadata.mode() & 0o7777) as u16,
+            mode,
+            local_mode: mode,
             size: metadata.len(),
             accessed: Timestamp { secs: metadata.atime(), nanos: metadata.atime_nsec() as u32 },
             modified: Timestamp { secs: metadata.mtime(), nanos: metadata.mtime_nsec() as u32 },
@@ -89,6 +93,7 @@ impl Source {
             path,
             file_type,
             mode: attr.mode,
+            local_mode: attr.acl.as_ref().map_or(attr.mode, |acl| acl.narrow_mode(attr.mode)),
             size: attr.size,
             accessed: attr.atime,
             modified: attr.mtime,

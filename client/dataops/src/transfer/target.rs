@@ -104,8 +104,9 @@ impl Target {
 
         let Target::Cluster { volume, parent, name, path } = self else {
             let path = self.path();
-            local_tree::create_directory_like(path, source.mode).at(path)?;
-            return Ok((Directory::Local(path.into()), preserved.or(Some(mode_only(source.mode)))));
+            local_tree::create_directory_like(path, source.local_mode).at(path)?;
+            let attributes = SetAttr { mode: Some(source.local_mode), ..preserved.unwrap_or_default() };
+            return Ok((Directory::Local(path.into()), Some(attributes)));
         };
 
         let (cred, mode) = creation(fs, source.mode, preserve);

@@ -78,6 +78,18 @@ impl Acl {
         self.0.iter().filter_map(|(who, _)| if let Who::Group(gid) = who { Some(*gid) } else { None })
     }
 
+    /// The mode for a copy that loses this ACL, and must admit no more users. The group bits of `mode` are the mask, and
+    /// in the copy the named users and groups count as the owning group or as others.
+    pub fn narrow_mode(&self, mode: u16) -> u16 {
+        let rights = |who| u16::from(self.effective(who).unwrap_or(0));
+        let users = self.users().fold(7, |least, uid| least & rights(Who::User(uid)));
+        let groups = self.groups().fold(7, |least, gid| least & rights(Who::Group(gid)));
+
+        let group = rights(Who::OwningGroup) & users;
+        let others = mode & users & groups;
+        (mode & !0o077) | (group << 3) | others
+    }
+
     /// Parses the value of `system.posix_acl_access` or `_default`. Returns `None` if the ACL is invalid or has more
     /// than [`MAX_ACL`] entries. A value without entries means "no ACL"; the caller handles that case.
     pub fn parse(value: &[u8]) -> Option<Acl> {
@@ -218,6 +230,18 @@ mod tests {
     fn list(entries: &[(Who, u8)]) -> Acl {
         let value = Acl(entries.to_vec()).to_value();
         Acl::parse(&value).expect("a valid ACL")
+    }
+
+    #[test]
+    fn a_copy_without_its_acl_admits_no_more_users() {
+        let shared = Acl::from_mode(0o600).with_entry(Who::Group(7), Some(6));
+        assert_eq!(shared.narrow_mode(0o660), 0o600);
+
+        let excluding = Acl::from_mode(0o644).with_entry(Who::User(7), Some(0));
+        assert_eq!(excluding.narrow_mode(0o644), 0o600);
+
+        let open = Acl::from_mode(0o644).with_entry(Who::User(7), Some(6));
+        assert_eq!(open.narrow_mode(0o664), 0o644);
     }
 
     fn cred(uid: u32, gid: u32) -> Cred {
