@@ -52,7 +52,7 @@ pub struct Extracted {
 impl Repository {
     /// Copies a file or a tree of a backup into `dir`, with its modes and times. The path may lead through junctions,
     /// aliases and `.snapshot`. Files with the same time and bytes, as from an earlier attempt, are left as they are.
-    /// The copies from a volume with policies are closed to other users.
+    /// The copies from a volume with policies are closed to other users. Existing directories keep their modes.
     /// A damaged file is never written: see [`Transfer::skipping_damaged`] and [`Transfer::damaged_paths`].
     ///
     /// # Errors
@@ -123,7 +123,7 @@ impl Job {
 
         let mut left = vec![(top, copy)];
         let mut made = Vec::new();
-        let mut found = Vec::new();
+        let mut differing = Vec::new();
         // A junction may lead to a volume above it.
         let mut roots: BTreeSet<(SpaceId, Tree)> = BTreeSet::new();
         let mut volumes = self.wanted_volumes();
@@ -143,14 +143,14 @@ impl Job {
             let attributes = self.mode_and_time(&node);
             let Some(attributes) = self.unless_damaged(attributes, &to)? else { continue };
             let mode = attributes.mode.unwrap_or(node.inode.mode);
-            // Its own mode may forbid writing, so that comes last. Until then only its owner may write.
-            let filling = (mode & 0o055) | 0o700;
+            // It gets its mode at once, since a repeated `get` leaves it alone. But until the end its owner must be
+            // able to write, and strangers must not: they could redirect the copy with a symbolic link.
+            let filling = (mode & 0o1775) | 0o700;
             if local_tree::create_directory_like(&to, filling).map_err(Error::at(&to))? {
                 set_mode(&to, filling)?;
                 made.push((to.clone(), attributes));
-            } else if to != dir {
-                narrow(&to, mode | 0o700)?;
-                found.push((to.clone(), mode, attributes.mtime));
+            } else if to != dir && mode_of(&to)? & 0o077 != mode & 0o077 {
+                differing.push(to.clone());
             }
             if node.ino == Ino::ROOT && !roots.insert((node.space, node.tree)) {
                 continue;
@@ -163,13 +163,12 @@ impl Job {
         for (to, attributes) in made.iter().rev() {
             local_tree::set_attributes(to, attributes).map_err(Error::at(to))?;
         }
-        for (to, mode, mtime) in found.into_iter().rev() {
-            narrow(&to, mode)?;
-            match local_tree::set_attributes(&to, &SetAttr { mtime, ..SetAttr::default() }) {
-                // It belongs to another user, so no earlier attempt has made it.
-                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-                result => result.map_err(Error::at(&to))?,
-            }
+        if let Some(first) = differing.first() {
+            self.transfer.note(&format!(
+                "existing directories keep their modes, which differ from those of a new copy ({}), such as {}",
+                differing.len(),
+                first.to_string_lossy().escape_debug()
+            ));
         }
         Ok(Extracted { amended: self.amender.amended, ..self.extracted })
     }
@@ -362,12 +361,8 @@ fn set_mode(path: &Path, mode: u16) -> Result<()> {
     local_tree::set_attributes(path, &SetAttr { mode: Some(mode), ..SetAttr::default() }).map_err(Error::at(path))
 }
 
-/// Removes the permissions that `mode` lacks from an existing directory. It adds none, since the directory may be the
-/// user's own, and not that of an earlier attempt.
-fn narrow(path: &Path, mode: u16) -> Result<()> {
-    let found = (std::fs::symlink_metadata(path).map_err(Error::at(path))?.mode() & 0o1777) as u16;
-    let narrowed = found & (mode | 0o1000);
-    if narrowed == found { Ok(()) } else { set_mode(path, narrowed) }
+fn mode_of(path: &Path) -> Result<u16> {
+    Ok((std::fs::metadata(path).map_err(Error::at(path))?.mode() & 0o1777) as u16)
 }
 
 fn is_zero(file: &File, range: Range<u64>) -> io::Result<bool> {

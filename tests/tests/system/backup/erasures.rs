@@ -32,8 +32,9 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
     shell.fails(&format!("weft backup get $REPO {older} /v/loans/1/rows out"), "erased");
     shell.run(&format!("weft backup get $REPO {older} /v out; test ! -e out/v/loans/1; test -e out/v/loans/2/rows"));
     assert_eq!(shell.run("find out/v ! -type l -perm /077"), "");
-    shell.run(&format!("chmod 755 out/v out/v/loans; weft backup get $REPO {older} /v out"));
-    assert_eq!(shell.run("find out/v ! -type l -perm /077"), "", "a repeated get closes the directories that it finds");
+    shell.run(&format!("chmod -R 775 out/v; rm -r out/v/loans/2; weft backup get $REPO {older} /v out"));
+    assert_eq!(shell.run("stat -c %a out/v/loans"), "775", "an existing directory keeps its mode");
+    assert_eq!(shell.run("find out/v/loans/2 ! -type l -perm /077"), "");
     let damaged = format!("$REPO/backups/{newer}");
     shell.run(&format!("cp {damaged} whole; truncate -s -1 {damaged} $REPO/pages/{newer}"));
 
