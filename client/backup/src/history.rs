@@ -165,7 +165,8 @@ impl History {
             {
                 return Err(Error::Invalid(format!(
                     "the latest backup, {id}, is of cluster {}, which was copied from cluster {} before that made \
-                     backup {other_id}: give the id of the one that you want",
+                     backup {other_id}: give the id of the one that you want. If the original is gone for good, \
+                     `weft backup prune --remove {other_id}` deletes its backup, which then no longer blocks `latest`",
                     latest.backup(id)?.cluster.name,
                     other.backup(other_id)?.cluster.name
                 )));

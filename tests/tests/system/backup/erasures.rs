@@ -75,7 +75,7 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
 
     // It forked before the newer backup, and may have been a test.
     last.fails(&format!("weft backup restore $REPO {newer}"), "--other-clusters ignore");
-    shell.fails("weft backup get $REPO latest /w forked", "give the id");
+    shell.fails("weft backup get $REPO latest /w forked", "weft backup prune --remove");
     shell.run(&format!("weft backup get $REPO {newer} /w forked --other-clusters ignore"));
 
     last.fails(&restore, "policy risk was attached to / in volume w");
