@@ -86,3 +86,32 @@ fn overwriting_resets_modes_owners_and_extended_attributes() {
         assert!(fs.restore("/d", &RestoreOptions::default()).await.unwrap().kept.is_empty());
     });
 }
+
+#[test]
+fn overwriting_does_not_open_a_directory_with_newer_entries() {
+    run(async {
+        let fake = Fake::new(932);
+        let fs = Fs::new(fake.client().await, Cred::root());
+        let mode = |mode| SetAttr { mode: Some(mode), ..SetAttr::default() };
+        for (path, old_mode) in [("/d/all", 0o755), ("/d/group", 0o750), ("/d/same", 0o755)] {
+            fs.create_dir_all(format!("{path}/below")).await.unwrap();
+            fs.write(format!("{path}/below/old"), vec![1]).await.unwrap();
+            fs.set_symlink_metadata(path, mode(old_mode)).await.unwrap();
+        }
+        let root = fs.locate("/").await.unwrap().volume;
+        root.take_snapshot(fs.cred(), Name::parse("good").unwrap(), &[]).await.unwrap();
+
+        for path in ["/d/all", "/d/group", "/d/same"] {
+            fs.set_symlink_metadata(path, mode(0o700)).await.unwrap();
+        }
+        for path in ["/d/all/below/new", "/d/group/new", "/d/same/below/old"] {
+            fs.write(path, vec![2, 2]).await.unwrap();
+        }
+
+        let overwrite = RestoreOptions { overwrite: true, ..RestoreOptions::default() };
+        assert_eq!(fs.restore("/d", &overwrite).await.unwrap().kept, ["/d/all", "/d/group"].map(PathBuf::from));
+        for (path, expected) in [("/d/all", 0o700), ("/d/group", 0o700), ("/d/same", 0o755)] {
+            assert_eq!(fs.metadata(path).await.unwrap().mode & 0o777, expected, "{path}");
+        }
+    });
+}

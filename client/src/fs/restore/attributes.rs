@@ -2,18 +2,22 @@
 //!
 //! Only what the caller's restore would set is compared, so a repeated restore finds no difference.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
 use weft_core::access::guard::tables::keeps_out_a_reader;
+use weft_core::access::{Acl, Who};
 use weft_core::entry::Cred;
+use weft_core::ids::Ino;
+use weft_core::limits::MAX_READDIR;
 use weft_core::name::XattrName;
 use weft_core::namespace::inode::{Attr, Kind};
 use weft_core::namespace::op::SetAttr;
 use weft_core::refusal::Refusal;
 
 use super::Job;
-use crate::Result;
+use crate::{Result, Volume};
 
 /// These describe the live entry, such as the start of a partition, and are never rolled back on it.
 const OWN_XATTRS: [&str; 3] = ["user.weft.", "system.weft.", "trusted.weft."];
@@ -41,7 +45,7 @@ impl Job<'_> {
         let cred = &self.fs.client().effective_cred(&self.fs.cred)?;
         if !self.options.overwrite
             || (cred.uid != 0 && cred.uid != existing.uid)
-            || self.would_open_another(source, existing).await?
+            || Box::pin(self.would_expose(source, existing)).await?
         {
             self.kept_attributes.lock().push(path.to_path_buf());
             return Ok(());
@@ -107,14 +111,82 @@ impl Job<'_> {
         Ok(true)
     }
 
-    /// A directory that has taken the place of the snapshot's may hold data that the former's readers never had.
-    async fn would_open_another(&self, source: &Attr, existing: &Attr) -> Result<bool> {
-        if source.ino == existing.ino {
+    /// Whether the snapshot's attributes would open data that its readers never had: that of a directory which has
+    /// taken the place of the snapshot's, or newer entries anywhere below.
+    async fn would_expose(&self, source: &Attr, existing: &Attr) -> Result<bool> {
+        let is_replaced = source.ino != existing.ino;
+        if !is_replaced && source.kind != Kind::Directory {
             return Ok(false);
         }
+
         let restricted = self.restricted(source.clone()).await?;
-        Ok(keeps_out_a_reader(existing, &restricted))
+        if is_replaced && keeps_out_a_reader(existing, &restricted) {
+            return Ok(true);
+        }
+        if source.kind != Kind::Directory || !admits_more_readers(&restricted, existing) {
+            return Ok(false);
+        }
+
+        match self.has_newer_entries(source.ino, existing.ino).await {
+            Err(error) if error.refusal() == Some(&Refusal::Denied) => Ok(true),
+            found => found,
+        }
     }
+
+    /// Whether a tree that has been restored has anything that the snapshot lacks, which includes any junction.
+    async fn has_newer_entries(&self, source: Ino, existing: Ino) -> Result<bool> {
+        let mut left = vec![(source, existing)];
+        while let Some((source, existing)) = left.pop() {
+            let old_entries = list(&self.then, &self.fs.cred, source).await?;
+            let new_entries = list(&self.now, &self.fs.cred, existing).await?;
+
+            for (name, new) in new_entries {
+                let (Some(Some(old)), Some(new)) = (old_entries.get(&name), new) else { return Ok(true) };
+                if old.kind == Kind::Directory && new.kind == Kind::Directory {
+                    left.push((old.ino, new.ino));
+                } else if (old.kind, old.size, old.mtime) != (new.kind, new.size, new.mtime) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// A directory's entries by name. A junction has no attributes, nor has any entry without search permission.
+async fn list(volume: &Volume, cred: &Cred, dir: Ino) -> Result<BTreeMap<Vec<u8>, Option<Attr>>> {
+    let mut entries = BTreeMap::new();
+    let mut after = None;
+    loop {
+        let page = volume.readdir(cred, dir, after, MAX_READDIR, true).await?;
+        after = page.entries.last().map(|last| last.name.clone());
+        entries.extend(page.entries.into_iter().map(|entry| (entry.name.as_bytes().to_vec(), entry.attr)));
+        if page.end || after.is_none() {
+            return Ok(entries);
+        }
+    }
+}
+
+/// Whether some user or group may list or search the directory `source`, but not `existing`.
+fn admits_more_readers(source: &Attr, existing: &Attr) -> bool {
+    let mut all = vec![Who::Others, Who::User(source.uid), Who::Group(source.gid), Who::Group(existing.gid)];
+    for acl in source.acl.iter().chain(&existing.acl) {
+        all.extend(acl.users().map(Who::User));
+        all.extend(acl.groups().map(Who::Group));
+    }
+    all.into_iter().any(|who| reading_rights(source, who) & !reading_rights(existing, who) != 0)
+}
+
+fn reading_rights(dir: &Attr, who: Who) -> u8 {
+    const LIST_AND_SEARCH: u8 = 0o5;
+    let who = match who {
+        Who::User(uid) if uid == 0 || uid == dir.uid => return LIST_AND_SEARCH,
+        Who::Group(gid) if gid == dir.gid => Who::OwningGroup,
+        other => other,
+    };
+
+    let acl = dir.acl.clone().unwrap_or_else(|| Acl::from_mode(dir.mode));
+    acl.effective(who).or(acl.effective(Who::Others)).unwrap_or(0) & LIST_AND_SEARCH
 }
 
 fn has_same_permissions(cred: &Cred, source: &Attr, existing: &Attr) -> bool {
