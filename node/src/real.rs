@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -23,6 +24,7 @@ pub use crate::deprecated::real::*;
 use crate::disk::RealDisk;
 use crate::env::{Clock, DatagramSocket, Datagrams, NodeEnv, Received, Rng};
 use crate::identity::{DataDirError, DataDirLock};
+use crate::meta::RECORDS_DIR;
 use crate::records::RecordStores;
 use crate::records::fjall::FjallRecords;
 use crate::records::memory::MemoryRecords;
@@ -33,13 +35,15 @@ use crate::settings::{RecordStoreKind, Settings};
 /// has shut down. Blocks briefly, so call it once at startup.
 ///
 /// # Errors
-/// Another process holds the lock, or the directory cannot be created.
+/// Another process holds the lock, the directory cannot be created, or its records are of another engine.
 pub fn open(settings: &Settings) -> Result<(NodeEnv, DataDirLock), DataDirError> {
     let lock = DataDirLock::take(&settings.data)?;
     let disk = RealDisk::open(&settings.data).map_err(|source| DataDirError::Disk {
         doing: format!("open data directory {}", settings.data.display()),
         source,
     })?;
+    check_engine(&settings.data, settings.record_store)?;
+
     // The hot-record cache is split four ways: the system group, the two volume groups of a small cluster, and a
     // spare.
     let cache = settings.records.cache_mib << 20;
@@ -71,6 +75,30 @@ pub fn open(settings: &Settings) -> Result<(NodeEnv, DataDirLock), DataDirError>
         indexes,
     };
     Ok((env, lock))
+}
+
+/// Refuses an engine that would not see the existing records, and would take them for lost.
+fn check_engine(data: &Path, wanted: RecordStoreKind) -> Result<(), DataDirError> {
+    // Each engine, with a file that only it creates.
+    let engines = [(RecordStoreKind::Fjall, "fjall", "version"), (RecordStoreKind::Sled, "sled", "conf")];
+    let mut other = None;
+    for (kind, name, marker) in engines {
+        if data.join(RECORDS_DIR).join(marker).exists() {
+            if kind == wanted {
+                return Ok(());
+            }
+            other = Some(name);
+        }
+    }
+
+    let Some(name) = other else { return Ok(()) };
+    Err(DataDirError::Disk {
+        doing: format!("open data directory {}", data.display()),
+        source: io::Error::other(format!(
+            "its records were written by {name}, and the engine cannot be changed: set record_store = \"{name}\", or \
+             join as a new node with an empty directory"
+        )),
+    })
 }
 
 /// The machine's wall clock.
@@ -201,7 +229,26 @@ impl DatagramSocket for UdpDatagrams {
 mod tests {
     use std::future::poll_fn;
 
+    use weft_core::ids::GroupId;
+
     use super::*;
+
+    #[tokio::test]
+    async fn only_the_engine_that_wrote_the_records_is_accepted() {
+        let engines: [(RecordStoreKind, Arc<dyn RecordStores>); 2] = [
+            (RecordStoreKind::Fjall, Arc::new(FjallRecords::new(1 << 20, 0))),
+            (RecordStoreKind::Sled, Arc::new(SledRecords::new(1 << 20, 0))),
+        ];
+        for (written, stores) in engines {
+            let data = tempfile::tempdir().unwrap();
+            check_engine(data.path(), written).unwrap();
+            let _store = stores.open(&data.path().join(RECORDS_DIR), GroupId::SYSTEM).await.unwrap();
+
+            for wanted in [RecordStoreKind::Fjall, RecordStoreKind::Sled, RecordStoreKind::Memory] {
+                assert_eq!(check_engine(data.path(), wanted).is_ok(), wanted == written);
+            }
+        }
+    }
 
     #[tokio::test]
     async fn datagrams_arrive_with_their_sender_and_are_truncated_to_the_buffer() {
