@@ -76,7 +76,8 @@ pub(crate) fn govern<'a>(
 
 async fn change(leader: &ClusterLeader, group: &Group, by: PrincipalId, change: Change) -> Result<(), Refusal> {
     check_request(group, by, &change)?;
-    if matches!(change, Change::SetPolicy { .. }) || governance::decisions::is_checked(&change) {
+    if matches!(change, Change::SetPolicy { .. } | Change::SetUser { .. }) || governance::decisions::is_checked(&change)
+    {
         let view = linear(group).await?;
         governance::decisions::check(&*view, by, &change).map_err(failed)??;
         delegation::check_rule(&*view, by, &change).map_err(failed)??;

@@ -2,8 +2,8 @@
 
 use futures::future::BoxFuture;
 use tonic::Request;
-use weft_core::access::group_gids;
 use weft_core::access::principal::{IdRanges, NOBODY, Principal};
+use weft_core::access::{delegation, group_gids};
 use weft_core::entry::Cred;
 use weft_core::governance::service_users;
 use weft_core::ids::PrincipalId;
@@ -166,7 +166,26 @@ impl Keys<'_> {
         let users = trust::users(self.view).map_err(failed)?;
         let found = users.into_iter().find(|user| user.principal.name == name && !user.revoked);
         let managed = found.filter(|user| self.may(may_manage, Some(user))).map(|user| user.principal);
-        managed.ok_or_else(|| invalid(&format!("there is no user {name} whose keys you may create")))
+        let user = managed.ok_or_else(|| invalid(&format!("there is no user {name} whose keys you may create")))?;
+
+        self.check_secret(&user)?;
+        Ok(user)
+    }
+
+    /// Checks that a tenant's administrator gains nothing outside the tenant with a secret of `user`.
+    pub(super) fn check_secret(&self, user: &Principal) -> Result<(), Refusal> {
+        let Some(caller) = &self.caller else { return Ok(()) };
+        delegation::check_secret(self.view, caller, user).map_err(failed)?
+    }
+
+    /// Whether a caller that passes [`may_assume`] may act as `user` under the present rules. A gateway always may.
+    pub(super) fn serves(&self, user: &Principal) -> Result<bool, Refusal> {
+        match &self.caller {
+            Some(caller) if !access_keys::is_gateway(caller) => {
+                Ok(delegation::check_secret(self.view, caller, user).map_err(failed)?.is_ok())
+            }
+            _ => Ok(true),
+        }
     }
 
     /// Opens a session with a key whose secret the gateway has checked.
@@ -310,6 +329,12 @@ impl Keys<'_> {
     /// As [`Keys::find_valid`], for a request that has begun already.
     fn find_running(&self, id: u64) -> Result<Entry, Refusal> {
         let entry = self.find(id, may_assume)?;
+        if let Some(owner) = &entry.owner
+            && !self.serves(&owner.principal)?
+        {
+            return Err(Refusal::NoEntry);
+        }
+
         let is_revoked = entry.owner.as_ref().is_some_and(|owner| owner.revoked);
         let has_expired = entry.valid_until().is_some_and(|until| until <= self.now);
         let is_orphan = key_terms::is_orphan(self.view, &entry.terms).map_err(failed)?;

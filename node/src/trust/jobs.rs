@@ -90,6 +90,9 @@ pub(super) async fn exchange(keys: &Keys<'_>, ask: pb::JobToken) -> Result<pb::K
         }
     }
     let (binding, user) = found.ok_or(Refusal::NoEntry)?;
+    if !keys.serves(&user.principal)? {
+        return Err(Refusal::NoEntry);
+    }
 
     let mut reply = pb::KeysReply { user: Some(user_to_wire(&user)), ..pb::KeysReply::default() };
     if !ask.is_verified {

@@ -32,6 +32,8 @@ pub(super) async fn certify(keys: &Keys<'_>, ask: pb::CertifyService) -> Result<
         }
         None => {
             let user = find(keys.group, caller, &ask.name)?;
+            keys.check_secret(&user.principal)?;
+
             let change = Change::IssueServiceSecret { by, user: user.principal.id, until: Some(until) };
             propose(keys.leader, keys.group, change).await?;
             User { until: user.until.max(until), ..user }

@@ -1,5 +1,7 @@
 //! Signs in a person whom a gateway has verified. Nodes never contact the identity provider.
 
+use weft_core::access::delegation;
+use weft_core::access::principal::Principal;
 use weft_core::governance::Change;
 use weft_core::ids::PrincipalId;
 use weft_core::level::FeatureLevel;
@@ -24,6 +26,12 @@ pub(super) async fn sign_in(keys: &Keys<'_>, ask: pb::SignIn) -> Result<pb::Keys
     if gateway.is_admin() || access_keys::is_gateway(gateway) {
         group.read_local(|view| accounts::check_claim(view, gateway.tenant, &person))??;
         group.read_local(|view| accounts::check_newcomer(view, gateway.tenant, &person))??;
+    }
+
+    if !access_keys::is_gateway(gateway) {
+        let groups = ask.groups.clone();
+        let claimed = Principal { tenant: gateway.tenant, groups, roles: ask.roles.clone(), ..Principal::default() };
+        group.read_local(|view| delegation::check_reach(view, gateway, &claimed))??;
     }
 
     let change = Change::SignIn { by: gateway.id, person };

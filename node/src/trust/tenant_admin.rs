@@ -32,13 +32,17 @@ pub(super) async fn confine(group: &Group, cred: &Cred, ask: &mut Ask) -> Result
         // The new credential goes to the caller.
         Ask::RenewUser(renew) => {
             let user = member(&renew.principal.get_or_insert_default().name)?;
-            delegation::check(&*view, admin, user).map_err(failed)?
+            delegation::check(&*view, admin, user).map_err(failed)??;
+            delegation::check_secret(&*view, admin, user).map_err(failed)?
         }
         Ask::AddUser(add) => {
             let wire = add.principal.get_or_insert_default();
             wire.id = 0;
             wire.tenant = tenant::of_new(cred.tenant, parse_principal(wire.clone())?.tenant)?.0;
-            delegation::check(&*view, admin, &parse_principal(wire.clone())?).map_err(failed)?
+
+            let user = parse_principal(wire.clone())?;
+            delegation::check(&*view, admin, &user).map_err(failed)??;
+            delegation::check_reach(&*view, admin, &user).map_err(failed)?
         }
         _ => {
             let why = format!("this needs a cluster administrator, and you administer only tenant {}", cred.tenant);

@@ -499,6 +499,20 @@ fn a_tenants_administrator_manages_the_users_of_that_tenant_only() {
     admin.fails("weft policy set pay --write g:chemists", "would admit user ada");
     admin.run(&format!("weft user set ada --group chemists; {create}"));
 
+    // The policy formulas now admits ada and the service user, but not lena.
+    admin.run("weft user add job --service-of chemists --tenant lab --out job");
+    user(&admin, "front", "--tenant lab --role gateway");
+    for command in [
+        "key create --user ada",
+        "key create --user job",
+        "key create --user front",
+        "user renew front --out stolen",
+        "user add door --role gateway",
+        "user set lena --role admin --role gateway",
+    ] {
+        lena.fails(&format!("weft {command}"), "policy formulas admits user");
+    }
+
     lena.run("weft user revoke ada");
     let done = each(&lena.json("weft audit --user lena --json"), "action");
     assert_eq!(done, ["user-added", "user-changed", "user-renewed", "user-revoked"]);
@@ -550,6 +564,18 @@ async fn a_tenants_gateway_is_exempt_from_policies_only_in_its_volumes() {
     let fs = Fs::new(client, process_cred());
     assert_eq!(fs.read("/own/d/f").await.unwrap(), "secret\n");
     assert_eq!(fs.read("/shared/f").await.unwrap_err().errno(), libc::EACCES);
+
+    user(&admin, "bob", "--tenant lab");
+    user(&admin, "front", "--tenant lab --role gateway");
+    let key = admin.json("weft key create --user bob --json");
+    let id = key["access_key"].as_str().unwrap();
+    fs.client().access_key_secret(id).await.unwrap();
+
+    admin.run("weft policy set p --read u:bob");
+    assert_eq!(fs.client().access_key_secret(id).await.unwrap_err().errno(), libc::ENOENT);
+    let credential = admin.directory.join("front");
+    let front = Connector::from_env_or(Some(&cluster.connect()), Some(&credential)).unwrap().connect().await.unwrap();
+    front.access_key_secret(id).await.unwrap();
 }
 
 #[test]

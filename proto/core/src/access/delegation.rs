@@ -11,7 +11,7 @@ use crate::ids::{PrincipalId, TenantId};
 use crate::level::FeatureLevel;
 use crate::machine::has_level;
 use crate::refusal::Refusal;
-use crate::site::access_keys::GATEWAY;
+use crate::site::access_keys::{GATEWAY, is_gateway};
 use crate::site::records;
 use crate::site::trust::{self, User};
 use crate::view::{View, ViewError};
@@ -27,6 +27,80 @@ pub fn check(view: &dyn View, admin: &Principal, user: &Principal) -> Result<Res
 
     let refuse = |what| Refusal::NotTrusted { why: format!("only a cluster administrator gives a user {what}") };
     Ok(objection(admin, user, &trust::users(view)?, &shared_rights(view)?).map(refuse).map_or(Ok(()), Err))
+}
+
+/// Checks that `admin` passes no further rule of tenant 0 with a key or a credential of `user`. The leader checks this:
+/// earlier log entries were applied without it.
+///
+/// # Errors
+/// As [`check`].
+pub fn check_secret(view: &dyn View, admin: &Principal, user: &Principal) -> Result<Result<(), Refusal>, ViewError> {
+    if !is_tenant_admin(admin) || admin.id == user.id || is_own_service(admin, user) {
+        return Ok(Ok(()));
+    }
+
+    if let Some((_, rule)) = first_beyond(view, admin, &[user])? {
+        let name = &user.name;
+        let why = format!("{rule} admits user {name} and not you: only a cluster administrator issues its secrets");
+        return Ok(Err(Refusal::NotTrusted { why }));
+    }
+    check_reach(view, admin, user)
+}
+
+/// As [`check_secret`], for the other users that `user` can act as: as a gateway, or as a member of their group.
+///
+/// # Errors
+/// As [`check`].
+pub fn check_reach(view: &dyn View, admin: &Principal, user: &Principal) -> Result<Result<(), Refusal>, ViewError> {
+    if !is_tenant_admin(admin) {
+        return Ok(Ok(()));
+    }
+
+    let users = trust::users(view)?;
+    let is_new_gateway = is_gateway(user) && !is_gateway(admin);
+    let reached: Vec<&Principal> = live(&users)
+        .filter(|other| other.tenant == admin.tenant && !is_own_service(admin, other))
+        .filter(|other| is_new_gateway || is_own_service(user, other))
+        .collect();
+    let Some((name, rule)) = first_beyond(view, admin, &reached)? else { return Ok(Ok(())) };
+
+    let who = if is_new_gateway { "a gateway" } else { "a member of its group" };
+    let why = format!("{rule} admits user {name} and not you, and {who} can act as it: ask a cluster administrator");
+    Ok(Err(Refusal::NotTrusted { why }))
+}
+
+fn is_tenant_admin(user: &Principal) -> bool {
+    user.is_admin() && !user.is_cluster_admin()
+}
+
+fn is_own_service(member: &Principal, user: &Principal) -> bool {
+    user.is_service() && service_users::is_member(member, user)
+}
+
+/// The name of the first of `users` that a rule or a grant of tenant 0 admits while `admin` is denied, and that rule.
+fn first_beyond(
+    view: &dyn View,
+    admin: &Principal,
+    users: &[&Principal],
+) -> Result<Option<(String, String)>, ViewError> {
+    for (rule, expr) in shared_rights(view)?.into_iter().filter(|(_, expr)| !expr.matches(admin)) {
+        if let Some(user) = users.iter().find(|user| expr.matches(user)) {
+            return Ok(Some((user.name.clone(), rule)));
+        }
+    }
+
+    let all = rules(view)?;
+    for policy in all.policies.iter().filter(|policy| policy.tenant.0 == 0) {
+        let is_granted =
+            |user: &Principal| all.grants.iter().any(|grant| grant.user == user.id && grant.policy == policy.name);
+        if policy.read.admits(admin, TenantId(0)) || is_granted(admin) {
+            continue;
+        }
+        if let Some(user) = users.iter().find(|user| is_granted(user)) {
+            return Ok(Some((user.name.clone(), format!("a grant of the cluster's policy {}", policy.name))));
+        }
+    }
+    Ok(None)
 }
 
 /// Checks that `gateway` may sign in a person as `user`. It needs the role `admin` to give that or its own, and a
@@ -56,12 +130,23 @@ pub(crate) fn check_sign_in(
 }
 
 /// Checks that a change by the user `by` does not make a rule of tenant 0 admit a user through a group or role that the
-/// user's own tenant gave. The leader checks this before it proposes the change.
+/// user's own tenant gave, and that a changed user passes [`check_reach`]. The leader checks this before it proposes the
+/// change.
 ///
 /// # Errors
 /// The store failed, or a record does not decode.
 pub fn check_rule(view: &dyn View, by: PrincipalId, change: &Change) -> Result<Result<(), Refusal>, ViewError> {
     let users = trust::users(view)?;
+    if let Change::SetUser { name, groups, roles } = change
+        && let Some(admin) = live(&users).find(|user| user.id == by)
+        && let Some(old) = live(&users).find(|user| user.name == *name && user.tenant == admin.tenant)
+    {
+        let mut new = old.clone();
+        new.groups.clone_from(groups.as_ref().unwrap_or(&old.groups));
+        new.roles.clone_from(roles.as_ref().unwrap_or(&old.roles));
+        return check_reach(view, admin, &new);
+    }
+
     for (old, written) in changed_rights(view, &users, by, change)? {
         let (old, new) = (old.for_outsiders(), written.for_outsiders());
         let mut gaining = live(&users).filter(|user| needs_given_terms(&new, user) && !old.matches(user)).peekable();

@@ -153,7 +153,7 @@ fn holders(view: &dyn View, id: PrincipalId) -> Result<Vec<String>, ViewError> {
     Ok(records::get(view, &keys::site_secret_holders(id))?.unwrap_or_default())
 }
 
-fn is_member(caller: &Principal, service: &Principal) -> bool {
+pub(crate) fn is_member(caller: &Principal, service: &Principal) -> bool {
     let is_in_group = service.groups.iter().all(|group| caller.groups.contains(group));
     is_in_group && caller.tenant == service.tenant && !caller.is_service()
 }
