@@ -102,10 +102,7 @@ pub(crate) fn limit_to_certificate(request: &mut Request<pb::KeysRequest>) {
         *ask = Some(Ask::Issue(pb::IssueKey { user, ..pb::IssueKey::default() }));
     }
 
-    // A gateway's certificate for the user is short, and the key in `made_with` is the limit instead.
-    if let Some(Ask::Issue(issue)) = ask
-        && issue.made_with.is_none()
-    {
+    if let Some(Ask::Issue(issue)) = ask {
         issue.not_after = issue.not_after.into_iter().chain(until).min();
     }
 }
@@ -136,13 +133,17 @@ impl Keys<'_> {
         let default_end = if wanted.is_some() { None } else { sign_in_ends };
         let mut inherited = None;
         if let Some(id) = ask.made_with {
+            if self.is_service() {
+                return Err(invalid("a service user's key makes no other keys: ask a member of its group for one"));
+            }
+
             let origin = self.find_valid(id)?;
             terms.parent = if origin.terms.is_session { origin.terms.parent } else { Some(id) };
             if terms.parent.is_some() || wanted.is_none() {
                 inherited = self.sign_in_ends(&origin)?;
             }
         }
-        if self.is_service() && terms.parent.is_none() {
+        if self.is_service() {
             terms.parent = job_bindings::any_of(self.view, key.user).map_err(failed)?;
         }
 
@@ -287,10 +288,6 @@ impl Keys<'_> {
         let mut reply = pb::KeysReply { keys: vec![self.with_secret(&entry)?], ..pb::KeysReply::default() };
         let Some(owner) = entry.owner.as_ref().filter(|_| !assume.public_key.is_empty()) else { return Ok(reply) };
 
-        // It could alternate between keys and certificates for ever.
-        if self.is_service() {
-            return Err(Refusal::Denied);
-        }
         check_key(&assume.public_key)?;
         let until = entry.valid_until().unwrap_or(i64::MAX).min(self.now + CERTIFICATE_S);
         reply.certificate = Some(self.certify(&owner.principal, &assume.public_key, until).await?);
@@ -328,6 +325,11 @@ impl Keys<'_> {
 
     /// As [`Keys::find_valid`], for a request that has begun already.
     fn find_running(&self, id: u64) -> Result<Entry, Refusal> {
+        // A job's short credential must not lead to a key that outlasts it.
+        if self.is_service() {
+            return Err(Refusal::NoEntry);
+        }
+
         let entry = self.find(id, may_assume)?;
         if let Some(owner) = &entry.owner
             && !self.serves(&owner.principal)?

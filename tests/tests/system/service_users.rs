@@ -1,10 +1,11 @@
 //! The service users that a group's members manage.
 
 use serde_json::json;
+use weft_client::Connector;
 use weft_tests::{Cluster, wait_for};
 
-#[test]
-fn members_manage_service_users_that_outlive_their_creator() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_manage_service_users_that_outlive_their_creator() {
     let cluster = Cluster::start_secure(1);
     let admin = cluster.shell();
     let [ada, bob, eve, job] =
@@ -24,7 +25,13 @@ fn members_manage_service_users_that_outlive_their_creator() {
 
     let key = bob.json("weft key create --user nightly --json");
     assert_eq!(bob.json("weft user list --json")[0]["secret_holders"], json!(["ada", "bob"]));
-    ada.run(&format!("weft key revoke {}", key["access_key"].as_str().unwrap()));
+
+    let id = key["access_key"].as_str().unwrap();
+    let credential = admin.directory.join("job");
+    let client = Connector::from_env_or(Some(&cluster.connect()), Some(&credential)).unwrap().connect().await.unwrap();
+    assert_eq!(client.access_key_secret(id).await.unwrap_err().errno(), libc::ENOENT);
+
+    ada.run(&format!("weft key revoke {id}"));
     admin.fails("weft user revoke ada", "revoked, but ada can still act as the service users nightly");
     assert_eq!(admin.json("weft user revoke cleo --json")["service_users"], json!(["nightly"]));
     assert_eq!(admin.json("weft user revoke eve --json")["service_users"], json!([]));
