@@ -62,9 +62,9 @@ pub fn with_former_holders(view: &dyn View) -> Result<Vec<String>, ViewError> {
 
     let mut names = Vec::new();
     for service in users.iter().map(|user| &user.principal).filter(|user| user.is_service()) {
-        let is_manager =
-            |name: &String| users.iter().any(|user| user.principal.name == *name && manages(&user.principal, service));
-        if !holders(view, service.id)?.iter().all(is_manager) {
+        let managers = users.iter().map(|user| &user.principal).filter(|user| manages(user, service));
+        let present: Vec<String> = managers.map(holder_entry).collect();
+        if !holder_entries(view, service.id)?.iter().all(|entry| present.contains(entry)) {
             names.push(service.name.clone());
         }
     }
@@ -114,7 +114,7 @@ pub(super) fn add(cx: &mut Context<'_, '_>, mut new: Principal, uid_seed: u64, u
     let added = trust::apply(cx.out, cx.now, &TrustCommand::AddUser { principal: new, until })?;
     let TrustOutcome::User(User { principal, .. }) = added else { unreachable!("`AddUser` returns the user") };
 
-    cx.out.put(keys::site_secret_holders(principal.id), codec::encode(&vec![author.name]));
+    cx.out.put(keys::site_secret_holders(principal.id), codec::encode(&vec![holder_entry(&author)]));
     cx.record(principal.tenant, "user-added", principal.summary())
 }
 
@@ -125,11 +125,11 @@ pub(super) fn issue_secret(cx: &mut Context<'_, '_>, id: PrincipalId, until: Opt
         return Err(invalid(format!("no such user: {}", user.principal.name)));
     }
 
-    let holder = cx.user()?.name.clone();
-    let mut names = holders(cx.out, id)?;
-    if !names.contains(&holder) {
-        names.push(holder);
-        cx.out.put(keys::site_secret_holders(id), codec::encode(&names));
+    let holder = holder_entry(cx.user()?);
+    let mut entries = holder_entries(cx.out, id)?;
+    if !entries.contains(&holder) {
+        entries.push(holder);
+        cx.out.put(keys::site_secret_holders(id), codec::encode(&entries));
     }
 
     let Some(until) = until else { return Ok(()) };
@@ -148,8 +148,19 @@ pub(super) fn revoke(cx: &mut Context<'_, '_>, id: PrincipalId) -> Result<(), Fa
     cx.record(user.principal.tenant, "user-revoked", user.principal.summary())
 }
 
-/// By name, because a sign-in may replace a person's user with another of the same name.
+/// The names of the holders. A name that two of them had is listed twice.
 fn holders(view: &dyn View, id: PrincipalId) -> Result<Vec<String>, ViewError> {
+    let entries = holder_entries(view, id)?;
+    Ok(entries.iter().filter_map(|entry| entry.split(' ').next()).map(String::from).collect())
+}
+
+/// `NAME ID`, because a newcomer may get a leaver's name. A person who signs in has only `NAME`: a sign-in may replace
+/// their user, but never gives a name to another person.
+fn holder_entry(user: &Principal) -> String {
+    if user.is_federated() { user.name.clone() } else { format!("{} {}", user.name, user.id.0) }
+}
+
+fn holder_entries(view: &dyn View, id: PrincipalId) -> Result<Vec<String>, ViewError> {
     Ok(records::get(view, &keys::site_secret_holders(id))?.unwrap_or_default())
 }
 

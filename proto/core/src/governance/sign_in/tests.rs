@@ -241,6 +241,19 @@ fn a_revocation_holds_under_another_issuer() {
 }
 
 #[test]
+fn a_leavers_namesake_does_not_hold_their_secret() {
+    let mut cluster = Cluster::new();
+    let member = Principal { groups: vec!["risk".into()], ..local("ada", "analyst", 0) };
+    let ada = cluster.add(member.clone());
+    cluster.add_service(ada, "job").unwrap();
+    assert!(service_users::with_former_holders(&cluster.records).unwrap().is_empty());
+
+    cluster.revoke("ada").unwrap();
+    cluster.add(member);
+    assert_eq!(service_users::with_former_holders(&cluster.records).unwrap(), ["job"]);
+}
+
+#[test]
 fn a_service_user_gives_a_member_no_further_right() {
     let mut cluster = Cluster::new();
     let member = SignIn { names: vec!["ada-3f9c".into()], groups: vec!["risk".into()], ..person("1") };
