@@ -3,8 +3,10 @@
 use weft_core::governance::service_users::{manages, may_hold_secret};
 use weft_core::site::accounts::is_same_label;
 
+use crate::access_keys::AccessKey;
 use crate::client::Client;
 use crate::error::Result;
+use crate::governance::{Event, Principal};
 use crate::service_users::ServiceUser;
 use crate::sign_in::Account;
 use crate::trust::User;
@@ -19,6 +21,71 @@ pub struct RemainingAccess {
     pub other_users: Vec<String>,
     /// The service users whose secrets they are recorded to have got.
     pub held_secrets: Vec<String>,
+    /// What they made for other users, if they are an administrator.
+    pub issued: IssuedSecrets,
+}
+
+/// The secrets that an administrator made for other users and that are not revoked, according to the audit trail.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct IssuedSecrets {
+    /// The access keys.
+    pub keys: Vec<AccessKey>,
+    /// The users that they added or renewed.
+    pub credentials: Vec<String>,
+    /// Whether there may be more, because the trail could not be read back to the administrator's creation.
+    pub is_incomplete: bool,
+}
+
+impl IssuedSecrets {
+    /// What to tell the administrator who revoked or demoted `name`.
+    pub fn warnings(&self, name: &str) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for AccessKey { id, user, .. } in &self.keys {
+            warnings.push(format!(
+                "{name} made a key of user {user} that still works: replace it with `weft key create --user {user}` \
+                 and `weft key revoke {id}`"
+            ));
+        }
+        if !self.credentials.is_empty() {
+            warnings.push(format!(
+                "{name} made credentials of the users {}, which work until they expire: replace each with `weft user \
+                 revoke USER` and `weft user add USER --inherit`, with its present options",
+                self.credentials.join(", ")
+            ));
+        }
+        if self.is_incomplete {
+            warnings.push(format!(
+                "{name} may have made keys or credentials that the audit trail does not show: review `weft key list` \
+                 and `weft user list`"
+            ));
+        }
+        warnings
+    }
+
+    /// Adds the secret that an administrator's act made, if it belongs to one of `users`.
+    fn note(&mut self, event: &Event, users: &[&Principal], keys: &[AccessKey]) {
+        match event.action.as_str() {
+            "access-key-created" => {
+                let made = keys.iter().find(|key| event.detail.contains(&format!("key {} of ", key.id)));
+                self.keys.extend(made.filter(|key| users.iter().any(|user| user.name == key.user)).cloned());
+            }
+            "user-added" | "user-renewed" => {
+                if let Some(user) = users.iter().find(|user| is_about(event, user))
+                    && !user.is_federated()
+                    && !self.credentials.contains(&user.name)
+                {
+                    self.credentials.push(user.name.clone());
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Whether an event has the [`Principal::summary`] of `user`.
+fn is_about(event: &Event, user: &Principal) -> bool {
+    event.detail.contains(&format!("user {} ({}):", user.name, user.id))
 }
 
 impl RemainingAccess {
@@ -61,6 +128,7 @@ impl RemainingAccess {
             let others = self.other_users.join(", ");
             warnings.push(format!("{name} may also sign in as {others}, with another issuer: if so, revoke those too"));
         }
+        warnings.extend(self.issued.warnings(name));
         warnings
     }
 }
@@ -73,7 +141,41 @@ impl Client {
     pub async fn remaining_access(&self, name: &str) -> Result<RemainingAccess> {
         let users = self.users_with_accounts().await?;
         let services = self.service_users().await?;
-        Ok(find(&users, &services, name))
+        let mut found = find(&users, &services, name);
+
+        let newest = users.iter().map(|(user, _)| &user.principal).rfind(|user| user.name == name);
+        if let Some(admin) = newest.filter(|user| user.is_admin()) {
+            // Service users have a record of their holders.
+            let live = users.iter().filter(|(user, _)| !user.revoked).map(|(user, _)| &user.principal);
+            let others: Vec<&Principal> = live.filter(|user| user.id != admin.id && !user.is_service()).collect();
+
+            let unknown = IssuedSecrets { is_incomplete: true, ..IssuedSecrets::default() };
+            found.issued = Box::pin(self.issued_secrets(admin, &others)).await.unwrap_or(unknown);
+        }
+        Ok(found)
+    }
+
+    async fn issued_secrets(&self, admin: &Principal, users: &[&Principal]) -> Result<IssuedSecrets> {
+        let keys = self.access_keys().await?;
+
+        let mut issued = IssuedSecrets { is_incomplete: true, ..IssuedSecrets::default() };
+        let mut before = u64::MAX;
+        while before != 0 {
+            let (events, earlier) = self.audit_page(true, before, 0).await?;
+            for event in events.iter().rev() {
+                if event.action == "user-added" && is_about(event, admin) {
+                    issued.is_incomplete = false;
+                    // Earlier acts are a namesake's, unless a sign-in has replaced this person's user.
+                    if !admin.is_federated() {
+                        return Ok(issued);
+                    }
+                } else if event.user == admin.name {
+                    issued.note(event, users, &keys);
+                }
+            }
+            before = earlier;
+        }
+        Ok(issued)
     }
 }
 
@@ -125,6 +227,27 @@ mod tests {
             is_readmitted: false,
         };
         (user(name), Some(account))
+    }
+
+    #[test]
+    fn an_administrators_acts_name_the_secrets_that_remain() {
+        let etl = user("etl").principal;
+        let key = AccessKey { id: "WEFT1".into(), user: "etl".into(), cred: Default::default(), created: 0 };
+        let keys = [key];
+
+        let mut issued = IssuedSecrets::default();
+        for (action, detail) in [
+            ("access-key-created", "key WEFT1 of user etl (0)".to_string()),
+            ("access-key-created", "[key=WEFT1] key WEFT2 of user etl (0)".to_string()),
+            ("user-added", etl.summary()),
+            ("user-renewed", etl.summary()),
+            ("user-added", user("gone").principal.summary()),
+        ] {
+            issued.note(&Event { action: action.into(), detail, ..Event::default() }, &[&etl], &keys);
+        }
+        assert_eq!(issued.keys, keys);
+        assert_eq!(issued.credentials, ["etl"]);
+        assert!(issued.warnings("eve")[0].contains("weft key revoke WEFT1"));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use weft_client::leavers::RemainingAccess;
 use weft_client::service_users::ServiceUser;
 use weft_client::sign_in::Account;
 use weft_client::{Client, KeyType, NewUser, Refusal, Timestamp, User, Whoami};
-use weft_core::access::principal::IdRanges;
+use weft_core::access::principal::{ADMIN, IdRanges};
 use weft_dataops::governance::tenants;
 
 use crate::args::{ConnectArgs, Squash, UserCommand};
@@ -240,7 +240,14 @@ async fn set(
         Some(groups) => Box::pin(leaving_warnings(&client, &name, groups)).await,
         None => Ok(Vec::new()),
     };
+    let may_demote = roles.as_ref().is_some_and(|roles| roles.iter().all(|role| role != ADMIN));
+    let remaining =
+        if may_demote { Box::pin(client.remaining_access(&name)).await } else { Ok(RemainingAccess::default()) };
+
     client.govern(Change::SetUser { name: name.clone(), groups, roles }).await.doing(&doing)?;
+    for warning in remaining.doing(format!("list the remaining access of {name}"))?.issued.warnings(&name) {
+        output::warning(&Failure::new(warning));
+    }
     for warning in warnings.doing(format!("list the remaining access of {name}, whose groups have changed"))? {
         output::warning(&Failure::new(warning));
     }
