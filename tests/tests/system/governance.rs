@@ -558,7 +558,13 @@ async fn a_tenants_gateway_is_exempt_from_policies_only_in_its_volumes() {
         "weft tenant create lab; weft volume create own --tenant lab; weft policy create p --read '' --write ''
         echo secret >f; for dir in /own/d /shared; do weft mkdir $dir; weft put f $dir/f; weft policy attach p $dir; done",
     );
-    user(&admin, "lena", "--tenant lab --role admin");
+    let lena = user(&admin, "lena", "--tenant lab --role admin");
+
+    admin.run("weft mkdir -m 777 /open");
+    lena.run("weft model publish f /open/m");
+    let said = lena.run("weft model protect /open/m champion --approvers r:admin 2>&1");
+    assert!(said.contains("no user of your tenant"), "{said}");
+    lena.fails("weft model alias /open/m champion 1", "only within tenant");
 
     let credential = admin.directory.join("lena");
     let client = Connector::from_env_or(Some(&cluster.connect()), Some(&credential)).unwrap().connect().await.unwrap();

@@ -2,8 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use weft_client::Whoami;
 use weft_client::governance::{Change, Expr};
 use weft_client::releases::AliasMove;
+use weft_core::access::principal::ADMIN;
+use weft_core::governance::GOVERNANCE;
+use weft_core::site::access_keys::GATEWAY;
 
 use super::alias::check_name;
 use super::{Ref, Releases};
@@ -23,6 +27,25 @@ impl Releases {
         }
 
         ledger.volume.protect_alias(self.fs.cred(), ledger.ino, alias, approvers).await.at(&ledger.path)
+    }
+
+    /// Warnings about roles in `approvers` that admit no user of the caller's tenant at `path`.
+    pub async fn approver_warnings(&self, path: &str, approvers: &Expr) -> Result<Vec<String>> {
+        let ledger = self.ledger_to_govern(path).await?;
+        let Whoami::User(caller) = self.fs.client().whoami().await.at(&ledger.path)? else { return Ok(Vec::new()) };
+
+        let mut warnings = Vec::new();
+        for role in [ADMIN, GOVERNANCE, GATEWAY] {
+            let mut holder = caller.clone();
+            holder.roles = vec![role.into()];
+            if approvers.matches(&holder) && !approvers.admits(&holder, ledger.volume.info().tenant) {
+                warnings.push(format!(
+                    "r:{role} admits no user of your tenant in this shared volume: to admit one, have an approver or a \
+                     cluster administrator add u:NAME to the protection"
+                ));
+            }
+        }
+        Ok(warnings)
     }
 
     /// The protected aliases of a path, with their approvers.

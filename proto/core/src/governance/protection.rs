@@ -71,7 +71,11 @@ impl Protection {
         }
 
         let remedy = "ask them with `weft model propose`";
-        let why = format!("the alias {alias} is protected, and only its approvers ({approvers}) move it: {remedy}");
+        let mut why = format!("the alias {alias} is protected, and only its approvers ({approvers}) move it");
+        if approvers.matches(user) {
+            why = format!("{why}, and user {} {}", user.name, approvers.reason_in(user, tenant));
+        }
+        let why = format!("{why}: {remedy}");
         Err(Refusal::NotTrusted { why })
     }
 }

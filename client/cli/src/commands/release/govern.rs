@@ -22,7 +22,12 @@ pub(super) async fn protect(
     json: bool,
 ) -> Result<(), Failure> {
     let shown = approvers.as_ref().map(Expr::to_string);
+    let warnings = match &approvers {
+        Some(approvers) => releases.approver_warnings(path, approvers).await.doing("change the protection")?,
+        None => Vec::new(),
+    };
     releases.protect(path, alias, approvers).await.doing("change the protection")?;
+    warn(&warnings);
 
     let alias = alias.trim_start_matches('@');
     print(json, &json!({ "path": path, "alias": alias, "approvers": shown }), || match &shown {
