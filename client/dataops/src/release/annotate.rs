@@ -10,12 +10,11 @@ use serde::{Deserialize, Serialize, Serializer};
 use weft_client::{Cred, Expect, FileMetadata, Refusal, Source, Switch};
 use weft_core::limits::MAX_INLINE;
 
-use super::draft::add_new;
 use super::erase::permitted;
 use super::ledger::{CONCURRENCY, Ledger, lost_race, user_name};
 use super::list::readable;
 use super::reference::parse_version;
-use super::{Info, Provenance, Reference, Release, Releases, manifest};
+use super::{Info, Provenance, Reference, Release, Releases, Tags, manifest};
 use crate::catalog::Catalog;
 use crate::error::{At, Error, Result, optional};
 use crate::path::{join, name};
@@ -96,29 +95,11 @@ impl Details {
     /// The version with the metrics and tags of its annotations.
     pub fn annotated(&self) -> Release {
         let mut release = self.release.clone();
-        for (key, value) in self.provenance.registration.iter().flat_map(|each| &each.labels) {
-            apply_label(&mut release.info.tags, key, Some(value.as_str()));
-        }
-
+        release.info.tags = Tags::of(self).listed;
         for annotation in &self.annotations {
             release.info.metrics.extend(annotation.metrics.clone());
-            for tag in &annotation.tags {
-                add_new(&mut release.info.tags, tag.clone());
-            }
-            for (key, value) in &annotation.labels {
-                apply_label(&mut release.info.tags, key, value.as_deref());
-            }
         }
         release
-    }
-}
-
-/// A tag is what MLflow shows as a label with the empty value.
-fn apply_label(tags: &mut Vec<String>, key: &str, value: Option<&str>) {
-    if value.is_some_and(str::is_empty) {
-        add_new(tags, key.to_string());
-    } else {
-        tags.retain(|tag| tag != key);
     }
 }
 

@@ -16,7 +16,7 @@ use super::reference::parse_version;
 use super::tables::frozen::TableSource;
 use super::tables::{self, Target};
 use super::{Content, Details, Info, Input, Kind, Provenance, PublishOptions, Publisher, Ref, Reference, ReleaseId};
-use super::{Release, Releases, Source, alias, inputs, manifest, tree, whereabouts};
+use super::{Release, Releases, Source, Tags, alias, inputs, manifest, tree, whereabouts};
 use crate::error::{At, Error, Result, optional, visible};
 use crate::governance::inputs::Origins;
 use crate::governance::policies;
@@ -300,13 +300,16 @@ impl Releases {
         info.git = theirs.git;
         info.params = theirs.params.into_iter().chain(std::mem::take(&mut info.params)).collect();
         info.metrics = theirs.metrics.into_iter().chain(std::mem::take(&mut info.metrics)).collect();
-        for tag in std::mem::replace(&mut info.tags, theirs.tags) {
-            add_new(&mut info.tags, tag);
-        }
+
+        let mut tags = Tags::of(origin);
+        tags.add(&info.tags);
+        // MLflow's client sends the labels that its copy is to have.
+        let labels = if self.registration.is_none() { tags.labels_of_copy() } else { BTreeMap::new() };
+        info.tags = tags.listed;
 
         // Its URIs count only through it.
         origins.locations.extend(origin.provenance.external_inputs.iter().cloned());
-        let given = std::mem::replace(provenance, Provenance { origin: Some(id), ..origin.provenance.clone() });
+        let given = std::mem::replace(provenance, Provenance { origin: Some(id), labels, ..origin.provenance.clone() });
         for uri in given.external_inputs {
             add_new(&mut provenance.external_inputs, uri);
         }

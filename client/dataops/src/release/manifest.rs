@@ -85,6 +85,9 @@ pub struct Provenance {
     /// Where a version that was registered through MLflow came from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registration: Option<Registration>,
+    /// MLflow's tags that a copy took over from its origin.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     /// Only the manifest has them: they mean nothing to users.
     #[serde(skip_serializing)]
     pub(crate) identities: Identities,

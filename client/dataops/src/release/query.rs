@@ -102,7 +102,7 @@ impl Query {
             filter.check_value(&all)?;
         }
 
-        all.retain(|(info, _)| self.tags.iter().all(|tag| info.tags.contains(tag)));
+        all.retain(|(_, details)| self.tags.iter().all(|tag| super::Tags::of(details).current.contains(tag)));
         all.retain(|(info, _)| self.filters.iter().all(|filter| filter.holds(info)));
         if let Some(key) = &self.sort {
             all.sort_by(|a, b| match (value(&a.0, key), value(&b.0, key)) {

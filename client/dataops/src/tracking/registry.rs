@@ -18,7 +18,7 @@ use super::{FORMAT, Page, Pairs, Search, Tracking, ms_of, now_ms};
 use crate::dir::Dir;
 use crate::error::{Error, Result, optional, visible};
 use crate::path::{self, join};
-use crate::release::{Annotation, Details, Kind, LATEST, Ledger, Ref, Reference, Registration, Releases};
+use crate::release::{Annotation, Details, Kind, LATEST, Ledger, Ref, Reference, Registration, Releases, Tags};
 use crate::task::detached;
 
 pub(super) const MAX_TEXT_CHARS: usize = 100_000;
@@ -60,7 +60,7 @@ pub struct Version {
     pub updated_ms: i64,
     /// Free text.
     pub description: String,
-    /// A tag of the release that has no value has the empty one.
+    /// Each tag of the release is a key with the empty value. `KEY=VALUE` also gives `KEY` its value.
     pub tags: Pairs,
     /// Its stage.
     pub stage: Stage,
@@ -160,27 +160,19 @@ impl Version {
             ..Registration::default()
         });
 
-        let plain = info.tags.iter().map(|tag| (tag.clone(), String::new()));
         let mut version = Version {
             name: name.into(),
             updated_ms: registration.time_ms,
             description: info.message.clone(),
-            tags: plain.chain(registration.labels.clone()).collect(),
+            tags: Tags::of(&details).labels,
             stage: Stage::after(&details.annotations),
             registration,
             details,
         };
 
-        for Annotation { time, tags, labels, description, .. } in &version.details.annotations {
+        for Annotation { time, description, .. } in &version.details.annotations {
             version.updated_ms = version.updated_ms.max(time_ms(time));
             version.description = description.clone().unwrap_or(version.description);
-            version.tags.extend(tags.iter().map(|tag| (tag.clone(), String::new())));
-            for (key, value) in labels {
-                match value {
-                    Some(value) => version.tags.insert(key.clone(), value.clone()),
-                    None => version.tags.remove(key),
-                };
-            }
         }
         version
     }

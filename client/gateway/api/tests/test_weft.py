@@ -172,7 +172,7 @@ def test_a_version_has_the_files_that_its_source_loads(client, name, experiment,
         client.create_model_version(name, f"runs:/{run}/model")
 
 
-def test_a_tag_without_a_value_is_the_same_in_both_tools(client, name, source):
+def test_a_tag_is_the_same_in_both_tools(client, name, source):
     client.create_model_version(name, source, tags={"new": ""})
     release = f"/models/{name}@1"
     weft("model", "annotate", release, "--tag", "approved")
@@ -182,6 +182,16 @@ def test_a_tag_without_a_value_is_the_same_in_both_tools(client, name, source):
 
     weft("model", "annotate", release, "--tag", "approved")
     assert "approved" in client.get_model_version(name, "1").tags
+
+    weft("model", "annotate", release, "--tag", "env=prod", "--tag", "team=risk")
+    client.set_model_version_tag(name, "1", "approved", "true")
+    client.set_model_version_tag(name, "1", "env", "dev")
+    weft("model", "publish", f"weft:{release}", f"/models/{name}")
+    for number in "12":
+        tags = client.get_model_version(name, number).tags
+        assert [tags[key] for key in ("approved", "env", "team", "team=risk")] == ["true", "dev", "risk", ""]
+    for tag, count in ("approved", 2), ("env=dev", 2), ("env=prod", 0):
+        assert len(json.loads(weft("model", "list", f"/models/{name}", "--tag", tag, "--json"))) == count
 
 
 def test_a_rollback_passes_over_a_removal(client, name, source):

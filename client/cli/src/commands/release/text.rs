@@ -63,7 +63,7 @@ fn provenance_rows(provenance: &Provenance) -> impl Iterator<Item = (&'static st
         ("python", provenance.python.clone().unwrap_or_default()),
     ];
     let labels = provenance.registration.iter().flat_map(|registration| &registration.labels);
-    let labels = labels.map(|(key, value)| ("tag", format!("{key}={value}")));
+    let labels = provenance.labels.iter().chain(labels).map(|(key, value)| ("tag", format!("{key}={value}")));
     head.into_iter().chain(labels).chain(provenance.external_inputs.iter().map(|uri| ("input", uri.clone())))
 }
 
