@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use futures::future::BoxFuture;
 use http::StatusCode;
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
-use weft_client::{Attr, Dirent, Kind, Name};
+use weft_client::{Attr, Dirent, Kind, Name, Refusal};
 
 use crate::bucket::Bucket;
 use crate::error::{OrS3, custom};
@@ -31,6 +31,8 @@ pub(crate) enum Node<T> {
     Link,
     /// A symlink that the user may not follow. It may lead to an object, so it counts as an unreadable directory.
     Denied,
+    /// Another volume's root, or a symlink into one. It shows as a prefix, which a bucket cannot enter.
+    Junction,
 }
 
 /// Some entries of a directory, in the order of their names.
@@ -179,7 +181,8 @@ pub(crate) async fn list<T: Send + Sync>(tree: &impl Tree<Info = T>, query: &Que
                 }
             }
             (Node::Denied, None) if is_ahead => check_skippable(&key)?,
-            (_, Some(_)) | (Node::File(_) | Node::Link | Node::Denied, None) => {}
+            (Node::Junction, None) if is_ahead => return Err(other_volume(&key)),
+            (_, Some(_)) | (Node::File(_) | Node::Link | Node::Denied | Node::Junction, None) => {}
         }
     }
 
@@ -234,6 +237,12 @@ fn not_utf8(path: &str) -> S3Error {
     custom(StatusCode::CONFLICT, "NameNotUtf8", why)
 }
 
+fn other_volume(dir: &str) -> S3Error {
+    let remedy = "use a narrower prefix, or attach that volume as a bucket of its own";
+    let why = format!("the listing would be incomplete, since {dir:?} is in another volume: {remedy}");
+    custom(StatusCode::CONFLICT, "OtherVolume", why)
+}
+
 fn unless_denied<T>(result: S3Result<T>) -> S3Result<Option<T>> {
     match result {
         Err(error) if *error.code() == S3ErrorCode::AccessDenied => Ok(None),
@@ -263,9 +272,12 @@ impl Tree for Bucket {
         let mut entries = Vec::with_capacity(listing.entries.len());
         let mut misnamed = Vec::new();
         for entry in listing.entries {
-            let Dirent::Inode { .. } = entry.dirent else { continue };
             let Ok(name) = str::from_utf8(entry.name.as_bytes()) else {
                 misnamed.push(String::from_utf8_lossy(entry.name.as_bytes()).into_owned());
+                continue;
+            };
+            let Dirent::Inode { .. } = entry.dirent else {
+                entries.extend((Some(name.as_bytes()) > after).then(|| (name.to_string(), Node::Junction)));
                 continue;
             };
             let attr = entry.attr.ok_or_else(|| s3_error!(AccessDenied))?;
@@ -287,13 +299,18 @@ impl Tree for Bucket {
         if Key::parse(path).is_err() || !follow && path == ".snapshot" {
             return Ok(None);
         }
-        let Some(attr) = self.fs.symlink_metadata(path).await.found()? else { return Ok(None) };
+        let attr = match self.fs.symlink_metadata(path).await {
+            Err(error) if leaves_volume(&error) => return Ok(Some(Node::Junction)),
+            attr => attr.found()?,
+        };
+        let Some(attr) = attr else { return Ok(None) };
         Ok(match attr.kind {
             Kind::Directory if follow => {
                 Some(Node::Directory { empty: false, has_files: has_files(&attr), info: attr })
             }
             Kind::Symlink => match self.fs.metadata(path).await {
                 Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Some(Node::Denied),
+                Err(error) if leaves_volume(&error) => Some(Node::Junction),
                 target => target
                     .found()?
                     .and_then(|target| if target.kind == Kind::Directory { Some(Node::Link) } else { node(target) }),
@@ -305,6 +322,10 @@ impl Tree for Bucket {
     async fn is_object(&self, dir: &str, info: &Attr) -> S3Result<bool> {
         Ok(dir != ".snapshot/" && unless_denied(Bucket::is_object(self, dir, info).await)? == Some(true))
     }
+}
+
+fn leaves_volume(error: &weft_client::fs::Error) -> bool {
+    matches!(error.cause.refusal(), Some(Refusal::CrossVolume))
 }
 
 fn node(attr: Attr) -> Option<Node<Attr>> {

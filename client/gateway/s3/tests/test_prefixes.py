@@ -63,6 +63,16 @@ def test_a_name_that_is_not_utf8_fails_only_the_listings_that_would_lack_it(s3, 
     misnamed.unlink()
 
 
+def test_a_nested_volume_fails_the_listings_that_would_enter_it(s3, bucket):
+    s3.put_object(Bucket=bucket, Key="a/good")
+    subprocess.run(["weft", "volume", "create", f"{bucket}-in", "--at", f"/{bucket}/a/in"], check=True)
+
+    for query in ({}, {"Prefix": "a/in/"}, {"Prefix": "a/in/below/", "Delimiter": "/"}):
+        with pytest.raises(s3.exceptions.ClientError, match="OtherVolume.*a/in/"):
+            keys(s3, bucket, **query)
+    assert prefixes(s3, bucket, "a/") == ["a/in/"] and keys(s3, bucket, Prefix="a/g") == ["a/good"]
+
+
 def test_a_tree_with_markers_is_deleted_in_one_request(s3, bucket, mounted):
     for table in range(8):
         for name in ("", "a=1/", "a=1/b=1/", "a=1/b=1/f", "a=1/b=2/", "a=1/b=2/f"):
