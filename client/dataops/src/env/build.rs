@@ -8,14 +8,14 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::process::Command;
 
-use super::lock::{self, PYPROJECT, PYTHON_VERSION, Tool};
-use super::{run, stale, start_error, state};
+use super::lock::{self, PYTHON_VERSION, Tool};
+use super::{run, start_error, state};
 use crate::cache;
 use crate::error::{At, Error, Result};
 use crate::release::{Details, Releases, Source};
 
 /// Settings with which uv would install other packages than the lock file names, or install them elsewhere.
-const UV_OVERRIDES: [&str; 12] = [
+pub(super) const UV_OVERRIDES: [&str; 12] = [
     "UV_CONSTRAINT",
     "UV_EXCLUDE",
     "UV_NO_DEFAULT_GROUPS",
@@ -64,9 +64,8 @@ pub(super) async fn build(
     match lock::tool(file, &text) {
         Some(Tool::Conda) => return builder.conda(&text).await,
         Some(Tool::UvProject) => {
-            let project = copy.read_text(envs.fs(), PYPROJECT).await?;
-            stale::check(&format!("the {file} of {release}"), &project, &text)?;
-            run(builder.uv(python).args(["sync", "--frozen", "--no-install-workspace"])).await?;
+            let omit = if provenance.installs_members { "--no-install-project" } else { "--no-install-workspace" };
+            run(builder.uv(python).args(["sync", "--frozen", omit])).await?;
         }
         Some(Tool::Pip) | None => builder.pip(python).await?,
     }

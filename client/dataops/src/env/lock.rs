@@ -161,7 +161,53 @@ fn local_path(target: &str) -> Option<String> {
     Some(urlencoding::decode(path).ok()?.into_owned()).filter(|path| !path.contains('$'))
 }
 
-/// The members of a uv workspace are not installed.
+/// The directories of the members of a uv workspace that its root depends on, directly or not. A root that is no
+/// project stands for all members.
+pub(super) fn needed_members(text: &str) -> Vec<String> {
+    let Ok(lock) = text.parse::<toml::Table>() else { return Vec::new() };
+    let members = items(lock.get("manifest").and_then(|manifest| manifest.get("members")));
+    let packages = items(lock.get("package"));
+
+    let root = packages.iter().find(|package| project_dir(package) == Some("."));
+    let mut needed: Vec<&toml::Value> = root.and_then(|root| root.get("name")).into_iter().collect();
+    if root.is_none() {
+        needed.extend(members);
+    }
+
+    let mut dirs = Vec::new();
+    let mut next = 0;
+    while let Some(name) = needed.get(next).copied() {
+        next += 1;
+        for package in packages.iter().filter(|package| package.get("name") == Some(name)) {
+            let dir = package.get("source").and_then(|source| source.get("editable")?.as_str());
+            dirs.extend(dir.filter(|dir| *dir != "." && members.contains(name)).map(String::from));
+
+            let mut edges: Vec<&toml::Value> = items(package.get("dependencies")).iter().collect();
+            let is_root = project_dir(package) == Some(".");
+            let groups = package.get(if is_root { "dev-dependencies" } else { "optional-dependencies" });
+            for group in groups.and_then(toml::Value::as_table).into_iter().flat_map(toml::Table::values) {
+                edges.extend(items(Some(group)));
+            }
+            for other in edges.into_iter().filter_map(|edge| edge.get("name")) {
+                if !needed.contains(&other) {
+                    needed.push(other);
+                }
+            }
+        }
+    }
+    dirs
+}
+
+fn project_dir(package: &toml::Value) -> Option<&str> {
+    let source = package.get("source")?;
+    source.get("editable").or_else(|| source.get("virtual"))?.as_str()
+}
+
+fn items(array: Option<&toml::Value>) -> &[toml::Value] {
+    array.and_then(toml::Value::as_array).map(Vec::as_slice).unwrap_or_default()
+}
+
+/// The members of a uv workspace are left to [`needed_members`].
 fn locals_of_toml(text: &str) -> Vec<Local> {
     let Ok(lock) = text.parse::<toml::Table>() else { return Vec::new() };
     let members = lock.get("manifest").and_then(|manifest| manifest.get("members")?.as_array());
@@ -226,6 +272,17 @@ mod tests {
 
         assert_eq!(resolve("a/b", "../c.txt").as_deref(), Some("a/c.txt"));
         assert_eq!(resolve("", "../c.txt"), None);
+    }
+
+    #[test]
+    fn a_workspace_needs_the_members_that_its_root_depends_on() {
+        let lock = "manifest.members = ['a', 'b', 'c', 'p']\npackage = [\n\
+            { name = 'a', source.editable = 'libs/a', dependencies = [{ name = 'b' }] },\n\
+            { name = 'b', source.editable = 'b', dependencies = [{ name = 'a' }] },\n\
+            { name = 'c', source.editable = 'c' },\n\
+            { name = 'p', source.virtual = '.', dependencies = [{ name = 'a' }] },\n]";
+        assert_eq!(needed_members(lock), ["libs/a", "b"]);
+        assert_eq!(needed_members(&lock.replace("'.'", "'p'")), ["libs/a", "b", "c"]);
     }
 
     #[test]

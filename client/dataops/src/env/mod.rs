@@ -1,9 +1,9 @@
 //! Published environments on this machine: built by uv or micromamba, cached, and activated for a command.
 
 mod build;
+mod check;
 mod lock;
 mod record;
-mod stale;
 mod state;
 
 use std::collections::BTreeMap;
@@ -170,6 +170,9 @@ impl Environment {
 fn cache_key(Details { release, provenance, .. }: &Details) -> String {
     let digest = &release.info.digest;
     match (&provenance.lock_file, &provenance.python) {
+        (file, python) if provenance.installs_members => {
+            sha256(serde_json::json!([digest, file, python, "members"]).to_string())[..32].into()
+        }
         (None, None) => digest["sha256:".len()..][..32].into(),
         (file, python) => sha256(serde_json::json!([digest, file, python]).to_string())[..32].into(),
     }

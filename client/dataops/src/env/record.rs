@@ -7,8 +7,8 @@ use std::process::Stdio;
 use tokio::process::Command;
 use weft_client::fs::Fs;
 
+use super::check;
 use super::lock::{self, Local, PYPROJECT, PYTHON_VERSION, Tool};
-use super::stale;
 use crate::error::{Error, Result};
 use crate::path::split;
 use crate::release::listing::{Listing, Scope};
@@ -25,6 +25,7 @@ pub(crate) async fn record(
         return Err(Error::Invalid(format!("{python:?} is not a Python version such as 3.12")));
     }
 
+    let is_copy = provenance.lock_file.is_some();
     let chosen = match provenance.lock_file.take() {
         Some(inherited) if listing.include(fs, &inherited).await? => Ok(inherited),
         _ => choose(fs, listing).await?,
@@ -37,15 +38,37 @@ pub(crate) async fn record(
 
     let text = listing.root.read_text(fs, &file).await?;
     let tool = lock::tool(&file, &text);
+    let mut warnings = Vec::new();
     if tool == Some(Tool::UvProject) {
         let shown = listing.root.shown(&file);
         if !listing.include(fs, PYPROJECT).await? {
             return Err(Error::Invalid(format!("{shown} needs the {PYPROJECT} beside it")));
         }
-        let project = listing.root.read_text(fs, PYPROJECT).await?;
-        stale::check(&shown, &project, &text)?;
+        if !is_copy {
+            warnings.extend(check::lock_is_fresh(&listing.root, &shown).await?);
+        }
+
+        let members = lock::needed_members(&text);
+        provenance.installs_members = !members.is_empty();
+        for member in members {
+            if let Some(dir) = lock::resolve("", &member)
+                && listing.include(fs, &dir).await?
+            {
+                continue;
+            }
+
+            let lacking = format!(
+                "{shown} needs the workspace member {member}, which the version would lack: publish a directory that \
+                 holds both"
+            );
+            if !is_copy {
+                return Err(Error::Invalid(lacking));
+            }
+            provenance.installs_members = false;
+            warnings.push(lacking);
+        }
     }
-    let mut warnings = include_locals(fs, listing, &file).await?;
+    warnings.extend(include_locals(fs, listing, &file).await?);
 
     if tool == Some(Tool::Conda) {
         if python.is_some() {

@@ -82,6 +82,9 @@ pub struct Provenance {
     pub lock_file: Option<String>,
     /// An environment's Python version.
     pub python: Option<String>,
+    /// Whether an environment's build installs the members of its uv workspace. Weft 0.2 left them out.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) installs_members: bool,
     /// Where a version that was registered through MLflow came from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registration: Option<Registration>,
