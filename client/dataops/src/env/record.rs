@@ -57,15 +57,12 @@ pub(crate) async fn record(
                 continue;
             }
 
-            let lacking = format!(
-                "{shown} needs the workspace member {member}, which the version would lack: publish a directory that \
-                 holds both"
-            );
-            if !is_copy {
-                return Err(Error::Invalid(lacking));
-            }
+            // A job may import the members from its own checkout.
             provenance.installs_members = false;
-            warnings.push(lacking);
+            warnings.push(format!(
+                "the version lacks {member}, so no member of the workspace is installed: publish the directory that \
+                 holds {shown} to include them"
+            ));
         }
     }
     warnings.extend(include_locals(fs, listing, &file).await?);
