@@ -83,8 +83,12 @@ fn first_beyond(
     admin: &Principal,
     users: &[&Principal],
 ) -> Result<Option<(String, String)>, ViewError> {
-    for (rule, expr) in shared_rights(view)?.into_iter().filter(|(_, expr)| !expr.matches(admin)) {
-        if let Some(user) = users.iter().find(|user| expr.matches(user)) {
+    for (rule, expr) in shared_rights(view)? {
+        // Rules are enforced in this form at every feature level.
+        let expr = expr.for_outsiders();
+        if !expr.matches(admin)
+            && let Some(user) = users.iter().find(|user| expr.matches(user))
+        {
             return Ok(Some((user.name.clone(), rule)));
         }
     }
