@@ -76,6 +76,10 @@ async fn find(fs: &Fs, path: &str, is_young: bool, cache: &RevisionCache) -> sup
     if path == POINTER {
         return Ok(true);
     }
+    // A writer may delete an old metadata file after each commit.
+    if is_young && path.ends_with(".metadata.json") {
+        return Ok(path == pointer.metadata);
+    }
     if is_young && !Box::pin(may_have_been_replaced(&dir)).await {
         return Ok(false);
     }
@@ -84,7 +88,7 @@ async fn find(fs: &Fs, path: &str, is_young: bool, cache: &RevisionCache) -> sup
     Ok(needed.hashes.contains(&needed.hasher.hash_one(&path)))
 }
 
-/// Whether a promotion, a rollback, a failover or a restore may have changed a table without a commit.
+/// Whether a promotion, a rollback or the cluster's failover or restore may have changed a table without a commit.
 async fn may_have_been_replaced(dir: &Dir) -> bool {
     let Ok(history) = dir.volume.slot_history().await else { return true };
     history.skip.is_some() || history.swaps.is_none_or(|swaps| !swaps.is_empty())
