@@ -48,14 +48,13 @@ impl Junction {
                 output::note(format!("volume {origin_name} has no public path, so {name} belongs beside it, at {at}"));
                 Ok(Some(at))
             }
-            CopyPlace::Nowhere => {
+            _ => {
                 output::note(format!(
-                    "volume {origin_name} has no junction, so {name} gets none without --at: use `weft mount --volume \
+                    "volume {origin_name} has no known path, so {name} gets none without --at: use `weft mount --volume \
                      {name}`"
                 ));
                 Ok(None)
             }
-            _ => Err(Failure::new(format!("{doing}: the path of volume {origin_name} is unknown")).hint(hint)),
         }
     }
 }
