@@ -10,7 +10,7 @@ use super::draft::add_new;
 pub(crate) struct Tags {
     /// What Weft shows, with the earlier values of a key.
     pub(super) listed: Vec<String>,
-    /// What a filter matches: labels too, and for each key only the values that were given last.
+    /// What a filter matches: labels too. A label replaces the earlier values of its key.
     pub(super) current: Vec<String>,
     /// What MLflow shows. Each of Weft's tags is also a key as a whole.
     pub(crate) labels: BTreeMap<String, String>,
@@ -38,10 +38,10 @@ impl Tags {
         tags
     }
 
-    /// Values of one key that are given together all count.
+    /// Weft's tags only add up, but replace a label that is not listed.
     pub(super) fn add(&mut self, tags: &[String]) {
         for (key, _) in tags.iter().filter_map(|tag| pair(tag)) {
-            self.current.retain(|tag| !has_key(tag, key));
+            self.current.retain(|tag| !has_key(tag, key) || self.listed.contains(tag));
         }
 
         for tag in tags {
@@ -111,7 +111,7 @@ mod tests {
 
         tags.remove("env");
         tags.add(&["ok", "lang=de"].map(String::from));
-        assert_eq!(tags.current, ["ok", "ok=true", "lang=de"]);
+        assert_eq!(tags.current, ["ok", "lang=en", "lang=fr", "ok=true", "lang=de"]);
         assert_eq!(tags.labels["ok"], "true");
     }
 }
