@@ -41,7 +41,7 @@ impl Storage {
     pub(super) async fn poll_directory(&self) {
         loop {
             tokio::time::sleep(REREAD_INTERVAL).await;
-            if self.directory().tiers.is_empty() {
+            if !self.is_enabled() {
                 continue;
             }
 
