@@ -286,17 +286,19 @@ impl Client {
             return Err(Error::Refused(Refusal::Invalid { why: "the root volume cannot be deleted".into() }));
         }
         let volume = self.volume(name).await?;
-        tokio::select! {
+        let is_lost = tokio::select! {
             biased;
             checked = self.check_no_clones(&volume) => match checked {
-                Err(Error::Refused(refusal)) if refusal.reason() == Reason::RecordsLost => {}
-                checked => checked?,
+                Err(Error::Refused(refusal)) if refusal.reason() == Reason::RecordsLost => true,
+                checked => checked.map(|()| false)?,
             },
-            () = self.wait_for_lost_records(volume.id()) => {}
-        }
+            () = self.wait_for_lost_records(volume.id()) => true,
+        };
+        // Only a reply about its clones shows whether the volume is guarded.
+        let may_be_guarded = is_lost || self.shared.servers.is_guarded(volume.info.space);
 
         let slot = SlotRef { space: volume.info.space, slot: volume.info.slot };
-        let detached = self.detach_volume(name, slot).await?;
+        let detached = self.detach_volume(name, slot, may_be_guarded).await?;
         let id = volume.id();
         let how = Deletion { held, retain, had_junction: detached.is_some() };
         let deleted = self
@@ -326,13 +328,11 @@ impl Client {
     }
 
     /// Removes the junction `/NAME` if it leads to `slot`, and returns where it was.
-    async fn detach_volume(&self, name: &str, slot: SlotRef) -> Result<Option<(Volume, Name)>> {
+    async fn detach_volume(&self, name: &str, slot: SlotRef, is_guarded: bool) -> Result<Option<(Volume, Name)>> {
         let Ok(entry) = Name::parse(name.as_bytes().to_vec()) else { return Ok(None) };
         let root = self.volume(site::ROOT_VOLUME).await?;
         match root.lookup(&Cred::root(), Ino::ROOT, entry.clone()).await {
             Ok(Found::Junction(leads)) if leads == slot => {
-                // The reply about its clones has shown whether the volume is guarded.
-                let is_guarded = self.shared.servers.is_guarded(slot.space);
                 Box::pin(root.update_tombstone(&entry, is_guarded)).await?;
                 root.remove_junction(&Cred::root(), Ino::ROOT, entry.clone()).await?;
                 Ok(Some((root, entry)))
