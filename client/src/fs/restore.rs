@@ -339,6 +339,7 @@ impl Job<'_> {
         let mut left = vec![top];
         let mut filled = Vec::new();
         let mut settings = Vec::new();
+        let mut linked = Vec::new();
         while let Some(dir) = left.pop() {
             let mut after = None;
             loop {
@@ -368,12 +369,12 @@ impl Job<'_> {
                 let (last, items): (Vec<Item>, Vec<Item>) = items.partition(is_topic_settings);
                 settings.extend(last);
 
-                let (linked, single): (Vec<_>, Vec<_>) = items.into_iter().partition(|item| is_linked(&item.source));
-                for (items, concurrency) in [(single, CONCURRENCY), (linked, 1)] {
-                    let restored =
-                        futures::stream::iter(items).map(|item| self.restore_below(item)).buffer_unordered(concurrency);
-                    left.extend(restored.try_collect::<Vec<_>>().await?.into_iter().flatten());
-                }
+                let (several, single): (Vec<_>, Vec<_>) = items.into_iter().partition(|item| is_linked(&item.source));
+                linked.extend(several);
+
+                let restored =
+                    futures::stream::iter(single).map(|item| self.restore_below(item)).buffer_unordered(CONCURRENCY);
+                left.extend(restored.try_collect::<Vec<_>>().await?.into_iter().flatten());
 
                 if page.end || after.is_none() {
                     break;
@@ -381,6 +382,8 @@ impl Job<'_> {
             }
             filled.push(dir);
         }
+
+        Box::pin(self.restore_linked(linked)).await?;
 
         // Only now does a topic exist, for its clients and for a repetition of this restore.
         for item in settings {
@@ -396,6 +399,26 @@ impl Job<'_> {
             } else if let Err(error) = Box::pin(self.finish_existing(dir)).await {
                 self.pass_over(at(&dir.path)(error))?;
             }
+        }
+        Ok(())
+    }
+
+    /// Restores files with several names. The names that still exist come first, so that the others link to them.
+    async fn restore_linked(&self, items: Vec<Item>) -> Result<()> {
+        let mut survivors = Vec::new();
+        let mut replaced = Vec::new();
+        let mut missing = Vec::new();
+        for item in items {
+            // Restoring the entry reports any error.
+            match self.existing(item.parent, &item.name).await {
+                Ok(Some(Found::Inode(attr))) if attr.ino == item.source.ino => survivors.push(item),
+                Ok(Some(_)) => replaced.push(item),
+                Ok(None) | Err(_) => missing.push(item),
+            }
+        }
+
+        for item in survivors.into_iter().chain(replaced).chain(missing) {
+            self.restore_below(item).await?;
         }
         Ok(())
     }

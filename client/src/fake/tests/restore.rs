@@ -115,3 +115,22 @@ fn overwriting_does_not_open_a_directory_with_newer_entries() {
         }
     });
 }
+
+#[test]
+fn a_missing_name_is_linked_to_one_that_comes_later_in_the_walk() {
+    run(async {
+        let fake = Fake::new(933);
+        let fs = Fs::new(fake.client().await, Cred::root());
+        fs.create_dir_all("/d/below").await.unwrap();
+        fs.write("/d/a", vec![1]).await.unwrap();
+        let file = fs.metadata("/d/a").await.unwrap().ino;
+        let below = fs.metadata("/d/below").await.unwrap().ino;
+        let root = fs.locate("/").await.unwrap().volume;
+        root.link(fs.cred(), file, below, Name::parse("b").unwrap()).await.unwrap();
+        root.take_snapshot(fs.cred(), Name::parse("good").unwrap(), &[]).await.unwrap();
+
+        fs.remove_file("/d/a").await.unwrap();
+        fs.restore("/d", &RestoreOptions::default()).await.unwrap();
+        assert_eq!(fs.metadata("/d/a").await.unwrap().ino, file);
+    });
+}
