@@ -47,11 +47,12 @@ pub fn set_attributes(path: &Path, attributes: &SetAttr) -> io::Result<()> {
         rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?;
     }
 
-    // The copy belongs to the caller, so it gets no set-id bit.
-    match attributes.mode {
-        Some(mode) => std::fs::set_permissions(path, Permissions::from_mode(u32::from(mode & 0o1777))),
-        None => Ok(()),
-    }
+    let Some(mode) = attributes.mode else { return Ok(()) };
+
+    // The copy belongs to the caller, so it gets no set-id bit of the source. A directory keeps its parent's.
+    let present = path.metadata()?;
+    let inherited = if present.is_dir() { present.permissions().mode() & 0o2000 } else { 0 };
+    std::fs::set_permissions(path, Permissions::from_mode(u32::from(mode & 0o1777) | inherited))
 }
 
 fn timespec(time: Option<SetTime>) -> Timespec {
@@ -94,5 +95,9 @@ mod tests {
 
         let found = path.metadata().unwrap();
         assert_eq!((found.mode() & 0o7777, found.mtime(), found.atime()), (0o750, -86_400, accessed));
+
+        std::fs::set_permissions(dir.path(), Permissions::from_mode(0o2770)).unwrap();
+        set_attributes(dir.path(), &SetAttr { mode: Some(0o750), ..SetAttr::default() }).unwrap();
+        assert_eq!(dir.path().metadata().unwrap().mode() & 0o7777, 0o2750);
     }
 }
