@@ -19,7 +19,7 @@ use crate::{human, output, system};
 /// The most paths that a warning lists.
 const LISTED: usize = 5;
 const OTHER_KIND: &str = "a file and a directory never replace each other: remove it, or give --to a new path";
-const NOT_OVERWRITTEN: &str = "a file and a directory never replace each other, only the owner resets attributes, and a directory with newer data is not opened to more readers: give --to a new path";
+const NOT_OVERWRITTEN: &str = "a file and a directory never replace each other, only the owner resets attributes, and a directory with newer data or a nested volume is not opened to more readers: give --to a new path";
 
 /// `weft restore`.
 pub(super) async fn restore(to: &ConnectArgs, args: RestoreArgs) -> Result<(), Failure> {
