@@ -8,6 +8,7 @@ use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
 use weft_proto::convert::Envelope;
 use weft_proto::pb::{self, keys_request::Ask};
+use weft_proto::trust::Name;
 
 use crate::client::Client;
 use crate::env::Credential;
@@ -69,6 +70,16 @@ pub struct KeyOptions {
 }
 
 impl Client {
+    /// Why this client can check no access key at all, with the remedy. The cluster hides them from service users.
+    pub fn obstacle_to_keys(&self) -> Option<&'static str> {
+        let own = self.shared.parts.dial.shown();
+        let is_service = matches!(own.as_deref(), Some(Name::User(user)) if user.principal.is_service());
+        is_service.then_some(
+            "this server runs as a service user, which cannot check access keys: start it with a credential that has \
+             the role `gateway`",
+        )
+    }
+
     /// Creates a key and returns it with its secret. A key of the caller acts with the ids in `cred`, and one of
     /// another `user` with that user's first uid and gid.
     ///

@@ -21,6 +21,7 @@ async fn members_manage_service_users_that_outlive_their_creator() {
         outsider.fails("weft user renew nightly", "role admin");
         outsider.fails("weft user revoke nightly", "role admin");
     }
+    job.fails("timeout 60 weft gateway --s3 127.0.0.1:0", "the role `gateway`");
     eve.fails("weft key create --user nightly", "no user nightly");
 
     let key = bob.json("weft key create --user nightly --json");

@@ -55,7 +55,8 @@ spec:
       containers:
         - name: serve
           image: localhost/weft:0.2.2
-          # Whoever reaches the service may call it. --require-key and --tls-cert change that.
+          # Whoever reaches the service may call it. A service user cannot check keys, so for --require-key or a model
+          # under a strict policy, add --tls-cert and replace the sidecar with a credential of the role `gateway`.
           args:
             - model
             - serve

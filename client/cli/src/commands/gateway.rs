@@ -117,6 +117,10 @@ impl Gateway {
         connector.credential = connector.credential.map(CredentialFile::reloading);
         let credential = connector.credential.clone();
         let client = connect::connect_by(connector.clone()).await?;
+        if let Some(why) = client.obstacle_to_keys() {
+            return Err(Failure::new(why));
+        }
+
         let cred = own_cred(&client);
         let fs = Fs::new(client, cred.clone());
         if let Some(provider) = &platform.provider {

@@ -33,6 +33,8 @@ pub(super) struct Keys {
     pub(super) are_required: bool,
     /// Whether callers may send them to this port.
     pub(super) are_accepted: bool,
+    /// Why the endpoint's own user can check none.
+    pub(super) obstacle: Option<&'static str>,
     path: String,
     /// When each key was found to have the right to read a version.
     allowed: Mutex<BTreeMap<(String, Id), Instant>>,
@@ -49,6 +51,7 @@ pub(super) enum Rejection {
     NoKey,
     BadKey,
     Plaintext,
+    Obstacle(&'static str),
     Denied(String),
     /// The rights at the path are those of another model.
     Replaced,
@@ -58,17 +61,21 @@ pub(super) enum Rejection {
 
 impl Keys {
     pub(super) fn new(own: Fs, settings: &ServeSettings, is_loopback: bool, path: &str) -> Keys {
+        let obstacle = own.client().obstacle_to_keys();
         let identities = match &settings.require_key {
             Some(connect) => Identities::new(own, connect.clone()),
             None => Identities::with_defaults(own),
         };
         let are_required = settings.require_key.is_some();
         let are_accepted = are_required || is_loopback || settings.tls.is_some() || settings.allow_plaintext;
-        Keys { identities, are_required, are_accepted, path: path.into(), allowed: Mutex::default() }
+        Keys { identities, are_required, are_accepted, obstacle, path: path.into(), allowed: Mutex::default() }
     }
 
     /// Takes the key out of the headers, so that the model server never sees it.
     pub(super) async fn authenticate(&self, headers: &mut HeaderMap, from: IpAddr) -> Result<Authenticated, Rejection> {
+        if let Some(why) = self.obstacle {
+            return Err(Rejection::Obstacle(why));
+        }
         if !self.are_accepted {
             return Err(Rejection::Plaintext);
         }
@@ -162,6 +169,7 @@ impl Rejection {
                 "the access key is unknown, expired or revoked, or this endpoint may not act for its user"
             }
             Rejection::Denied(why) => return text(StatusCode::FORBIDDEN, why + ": `weft access explain` says why"),
+            Rejection::Obstacle(why) => return text(StatusCode::FORBIDDEN, why),
             Rejection::Plaintext => return text(StatusCode::SERVICE_UNAVAILABLE, PLAINTEXT),
             Rejection::Replaced => return text(StatusCode::SERVICE_UNAVAILABLE, "the model is being replaced"),
             Rejection::Unknown => return text(StatusCode::SERVICE_UNAVAILABLE, "the cluster cannot check the key"),

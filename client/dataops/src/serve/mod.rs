@@ -179,6 +179,10 @@ pub async fn serve_with(
     }
 
     let keys = Keys::new(models.fs().clone(), &settings, address.ip().is_loopback(), &ledger.path);
+    if let Some(why) = keys.obstacle.filter(|_| keys.are_required) {
+        return Err(Error::Denied(why.into()));
+    }
+
     let mut proxy = Proxy::new(routes.iter().map(|(_, weight)| *weight), &settings, keys);
     for id in arms.iter().filter_map(|arm| arm.wanted) {
         let mut version = VersionWatch::new(models.fs(), &ledger.path, id);

@@ -292,14 +292,30 @@ impl Keeper<'_> {
     async fn apply_policies(&self, version: &mut VersionWatch<'_>, model: &Model) -> Result<()> {
         version.refresh().await?;
         self.context.launch.proxy.policies.note(version);
+        if let Some(why) = self.obstacle_to_keys(version)
+            && !self.pool.needs_key()
+        {
+            tracing::warn!("{why}");
+        }
+
         self.pool.strict.write().clone_from(&version.governing.strict);
         *self.pool.audited.write() = version.audit_target();
         if version.is_governed() { model.make_private() } else { Ok(()) }
     }
 
+    /// Why no caller can be admitted to the version.
+    fn obstacle_to_keys(&self, version: &VersionWatch<'_>) -> Option<String> {
+        let policy = version.governing.strict.first().filter(|_| !self.key.is_shadow)?;
+        let why = self.context.launch.proxy.keys.obstacle?;
+        Some(format!("under the strict policy {policy} callers need a key, but {why}"))
+    }
+
     async fn fetch_once(&self, version: &mut VersionWatch<'_>) -> Result<Model> {
         let Context { models, path, launch, .. } = self.context;
         version.refresh().await?;
+        if let Some(why) = self.obstacle_to_keys(version) {
+            return Err(Error::Denied(why));
+        }
         if !version.governing.strict.is_empty() && !self.key.is_shadow && !launch.proxy.keys.are_accepted {
             return Err(Error::Denied(PLAINTEXT.into()));
         }
