@@ -33,6 +33,8 @@ pub struct IssuedSecrets {
     pub keys: Vec<AccessKey>,
     /// The users that they added or renewed.
     pub credentials: Vec<String>,
+    /// For each of those, the commands that replace the credential and keep the user's ids.
+    pub replacements: Vec<String>,
     /// Whether there may be more, because the trail could not be read back to the administrator's creation.
     pub is_incomplete: bool,
 }
@@ -49,9 +51,10 @@ impl IssuedSecrets {
         }
         if !self.credentials.is_empty() {
             warnings.push(format!(
-                "{name} made credentials of the users {}, which work until they expire: replace each with `weft user \
-                 revoke USER` and `weft user add USER --inherit`, with its present options",
-                self.credentials.join(", ")
+                "{name} made credentials of the users {}, which work until they expire: replace them with these \
+                 commands, which keep their files and shares:\n  {}",
+                self.credentials.join(", "),
+                self.replacements.join("\n  ")
             ));
         }
         if self.is_incomplete {
@@ -76,11 +79,30 @@ impl IssuedSecrets {
                     && !self.credentials.contains(&user.name)
                 {
                     self.credentials.push(user.name.clone());
+                    self.replacements.push(replacement(user));
                 }
             }
             _ => {}
         }
     }
+}
+
+/// Without its present ids, a user that is added again would get new ones.
+fn replacement(user: &Principal) -> String {
+    let Principal { name, tenant, groups, roles, uids, gids, .. } = user;
+    let mut text = format!("weft user revoke {name}; weft user add {name} --inherit --uids '{uids}' --gids '{gids}'");
+    let tenant = if tenant.0 == 0 { String::new() } else { tenant.0.to_string() };
+    for (flag, value) in [("--tenant", tenant), ("--group", groups.join(",")), ("--role", roles.join(","))] {
+        if !value.is_empty() {
+            text = format!("{text} {flag} {value}");
+        }
+    }
+
+    // A tenant's administrator gives only the ids that it has.
+    if user.tenant.0 != 0 && user.own_uid().is_some() {
+        text.push_str("  # as a cluster administrator");
+    }
+    text
 }
 
 /// Whether an event has the [`Principal::summary`] of `user`.
@@ -231,7 +253,8 @@ mod tests {
 
     #[test]
     fn an_administrators_acts_name_the_secrets_that_remain() {
-        let etl = user("etl").principal;
+        let (uids, gids) = ("7".parse().unwrap(), "*".parse().unwrap());
+        let etl = Principal { uids, gids, groups: vec!["a".into(), "b".into()], ..user("etl").principal };
         let key = AccessKey { id: "WEFT1".into(), user: "etl".into(), cred: Default::default(), created: 0 };
         let keys = [key];
 
@@ -248,6 +271,7 @@ mod tests {
         assert_eq!(issued.keys, keys);
         assert_eq!(issued.credentials, ["etl"]);
         assert!(issued.warnings("eve")[0].contains("weft key revoke WEFT1"));
+        assert!(issued.warnings("eve")[1].ends_with("weft user add etl --inherit --uids '7' --gids '*' --group a,b"));
     }
 
     #[test]

@@ -41,7 +41,9 @@ pub async fn hand_over(fs: &Fs, leaver: &str, successor: &str, paths: &[String],
         return Err(Error::Denied("ask a cluster administrator, or a tenant's that may act as uid 0".into()));
     }
     if leaver == successor {
-        return Err(Error::Invalid("the leaver and the successor are the same user".into()));
+        return Err(Error::Invalid(
+            "the leaver and the successor are the same user: give an earlier user of that name as uid:NUMBER".into(),
+        ));
     }
 
     let new = Box::pin(find_live_user(fs, successor)).await?;
