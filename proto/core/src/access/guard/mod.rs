@@ -345,7 +345,10 @@ impl<'a> Judge<'a> {
         if either || governs(self.subject.user, self.subject.tenant) {
             return Ok(());
         }
-        self.require(place, if may_write && self.allows(place, Right::Write) { Right::Write } else { Right::Read })
+
+        // The trail names a write only if nothing else lets the caller pass.
+        let is_writer = may_write && self.allows(place, Right::Write) && !self.allows(place, Right::Read);
+        self.require(place, if is_writer { Right::Write } else { Right::Read })
     }
 
     fn deny(&mut self, place: &Place, right: Right, policy: &str) -> Fail {
