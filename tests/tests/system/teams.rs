@@ -160,6 +160,15 @@ fn outsiders_and_former_members_get_only_what_is_shared_with_them() {
     let uid = admin.json("weft stat --json /models/m")["uid"].clone();
     admin.run(&format!("weft user hand-over uid:{uid} --to ben"));
     assert_eq!(ben.json("weft share /models/m --json")["owner"], "ben");
+
+    // A leaver's share is not shown as her namesake's.
+    admin.run("weft user add kim --out k1; weft mkdir -m 700 /s; weft share /s --with u:kim");
+    admin.run("weft user revoke kim; weft user add kim --out k2");
+    let shown = admin.json("weft share /s --json");
+    let with = shown["shares"][0]["with"].as_str().unwrap();
+    assert!(with.starts_with("u:#"), "{with}");
+    admin.run(&format!("weft share /s --with '{with}' --remove"));
+    assert!(admin.json("weft share /s --json")["shares"][0].is_null());
 }
 
 /// Adds a user, and returns its shell.

@@ -30,7 +30,7 @@ pub struct Sharing {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Share {
-    /// The text of a [`super::Grantee`]. An id without a name is `u:#ID` or `g:#ID`.
+    /// The text of a [`super::Grantee`]. An id without a name, or whose name a newer user has, is `u:#ID` or `g:#ID`.
     pub with: String,
     /// Whether it allows changes.
     pub write: bool,

@@ -44,7 +44,7 @@ pub fn find(view: &dyn View, caller: Option<&Principal>, name: &str) -> Result<G
     })
 }
 
-/// Answers [`super::GovernAsk::NameGrantees`].
+/// Answers [`super::GovernAsk::NameGrantees`]. A name stands only for its newest user, as in [`find`].
 ///
 /// # Errors
 /// As [`find`].
@@ -55,13 +55,16 @@ pub fn names(
     gids: &[u32],
 ) -> Result<GovernAnswer, ViewError> {
     let rules = rules(view)?;
-    let mut users = BTreeMap::new();
+    let mut users: BTreeMap<u32, String> = BTreeMap::new();
     let mut groups = BTreeMap::new();
     for user in trust::users(view)?.into_iter().map(|user| user.principal) {
         groups.extend(groups_of(&rules, &user));
-        if let Some(uid) = sole_uid(&user)
-            && sees(caller, user.tenant)
-        {
+        if !sees(caller, user.tenant) {
+            continue;
+        }
+
+        users.retain(|_, name| *name != user.name);
+        if let Some(uid) = sole_uid(&user).filter(|uid| uids.contains(uid)) {
             users.insert(uid, user.name);
         }
     }
