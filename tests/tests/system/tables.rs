@@ -35,6 +35,11 @@ fn documents_are_written_conditionally_and_scanned_in_key_order() {
     shell.fails("weft table put /t b '{a: 1}'", "not valid JSON");
     shell.fails("echo '{' >$A/t/broken.json; weft table scan /t", "broken.json is not a document");
     shell.fails("weft table create /", "other files");
+
+    shell.run("weft volume create d; weft table create /d/t; weft snapshot create d@s; weft volume clone d@s c");
+    let [origin, clone] = ["d", "c"].map(|volume| shell.run(&format!("weft table put /{volume}/t k 1")));
+    shell.fails(&format!("weft volume promote c; weft table put /d/t k 2 --if-version {origin}"), "read it again");
+    shell.run(&format!("weft table put /d/t k 2 --if-version {clone}"));
 }
 
 #[test]

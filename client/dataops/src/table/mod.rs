@@ -8,18 +8,17 @@ mod json;
 mod key;
 mod records;
 mod scan;
+mod version;
 
-use std::fmt;
-use std::str::FromStr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use weft_client::fs::{Fs, OpenOptions};
-use weft_client::{Expect, FileMetadata, Found, Ino, Reason, Refusal, Revision, Source, Switch, Volume};
+use weft_client::{Expect, FileMetadata, Found, Ino, Reason, Refusal, Source, Switch, Volume};
 use weft_core::limits::MAX_INLINE;
 
 pub use self::cell::ColumnType;
@@ -27,6 +26,7 @@ pub use self::import::{ImportOptions, Imported};
 pub use self::json::{Json, MAX_DEPTH, MAX_DOCUMENT_BYTES};
 pub use self::key::MAX_KEY_BYTES;
 pub use self::scan::Range;
+pub use self::version::Version;
 use crate::error::{At, Error, Result, optional};
 use crate::path::{self, join};
 
@@ -76,10 +76,6 @@ pub struct Document {
     /// The value.
     pub value: Json,
 }
-
-/// One state of a document. Every write gives a new one, also a write through a mount. Compare it only for equality.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Version(Revision);
 
 /// What a change requires of the document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -175,7 +171,7 @@ impl Table {
         let shown = join(&self.path, key::file_name(key)?);
         let Some((text, attr)) = optional(read.at(&shown))?.filter(|(_, attr)| attr.nlink > 0) else { return Ok(None) };
         let value = Json::parse(&text).map_err(|why| Error::Corrupt(format!("{shown} is not a document: {why}")))?;
-        Ok(Some(Document { key: key.into(), version: Version((&attr).into()), value }))
+        Ok(Some(Document { key: key.into(), version: Version::of(volume, &attr), value }))
     }
 
     /// Writes a document atomically and durably. Up to 4 KiB take one log entry.
@@ -216,43 +212,22 @@ impl Table {
     }
 
     async fn switch(&self, place: &Place, key: &str, source: Source, condition: Condition) -> Result<Version> {
+        let conflict = |version: Version| {
+            Error::Conflict(format!(
+                "{key:?} in {} does not have version {version}: read it again, and retry",
+                self.path
+            ))
+        };
         let expect = match condition {
             Condition::Any => Expect::Any,
             Condition::Absent => Expect::Absent,
-            Condition::Version(Version(revision)) => Expect::Entry(revision),
+            Condition::Version(version) => Expect::Entry(version.revision_in(&place.volume)),
         };
+
         let switch = Switch { parent: place.dir, name: key::file_name(key)?, expect, source, note: String::new() };
         match (place.volume.switch(self.fs.cred(), switch).await, condition) {
-            (Err(weft_client::Error::Refused(Refusal::Changed)), Condition::Version(version)) => Err(Error::Conflict(
-                format!("{key:?} in {} does not have version {version}: read it again, and retry", self.path),
-            )),
-            (switched, _) => Ok(Version((&switched.at(format!("{} ({key:?})", self.path))?).into())),
+            (Err(weft_client::Error::Refused(Refusal::Changed)), Condition::Version(version)) => Err(conflict(version)),
+            (switched, _) => Ok(Version::of(&place.volume, &switched.at(format!("{} ({key:?})", self.path))?)),
         }
-    }
-}
-
-impl fmt::Display for Version {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.0.ino.0, self.0.version)
-    }
-}
-
-impl FromStr for Version {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Version> {
-        let parse = |(ino, version): (&str, &str)| {
-            let ino = ino.parse().ok().map(Ino).filter(|ino| (Ino::ROOT..=Ino::MAX).contains(ino))?;
-            Some(Version(Revision { ino, version: version.parse().ok()? }))
-        };
-        let invalid =
-            || Error::Invalid(format!("{text:?} is not a version: take one from `put`, `scan` or `get --json`"));
-        text.trim().trim_matches('"').split_once('-').and_then(parse).ok_or_else(invalid)
-    }
-}
-
-impl Serialize for Version {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
     }
 }
