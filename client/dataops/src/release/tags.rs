@@ -74,8 +74,11 @@ impl Tags {
     pub(super) fn labels_of_copy(&self) -> BTreeMap<String, String> {
         let is_replaced = |key: &str| self.listed.iter().any(|tag| has_key(tag, key) && !self.current.contains(tag));
 
+        let mut implied = Tags::default();
+        implied.add(&self.listed);
+
         let mut labels = self.labels.clone();
-        labels.retain(|key, value| is_replaced(key) || !self.listed.contains(&text(key, value)));
+        labels.retain(|key, value| is_replaced(key) || implied.labels.get(key) != Some(value));
         labels.retain(|key, _| !key.starts_with("weft.") && !key.starts_with("import."));
         labels
     }
@@ -113,5 +116,8 @@ mod tests {
         tags.add(&["ok", "lang=de"].map(String::from));
         assert_eq!(tags.current, ["ok", "lang=en", "lang=fr", "ok=true", "lang=de"]);
         assert_eq!(tags.labels["ok"], "true");
+
+        tags.add(&["lang=en".into()]);
+        assert_eq!(tags.labels_of_copy()["lang"], "en", "a value that recurs is not the last one listed");
     }
 }
