@@ -44,8 +44,13 @@ pub struct NewVersion {
 
 impl Tracking {
     /// Publishes the next version of a registered model. A retry joins the request that it repeats.
-    pub fn register<'a>(&'a self, name: &'a str, new: NewVersion) -> BoxFuture<'a, Result<Version>> {
+    pub fn register<'a>(&'a self, name: &'a str, mut new: NewVersion) -> BoxFuture<'a, Result<Version>> {
         Box::pin(async move {
+            // MLflow's client sends back all keys of a version that it copies. The copy inherits Weft's tags anyway.
+            if new.source.starts_with("models:/") {
+                new.tags.retain(|key, value| !value.is_empty() || super::names::check_key("tag", key).is_ok());
+            }
+
             check_texts(&new.description, &new.tags)?;
             for text in [&new.source, &new.run_id, &new.run_link, &new.model_id] {
                 check_length("a source, id or link", text, MAX_TEXT_CHARS)?;

@@ -193,6 +193,9 @@ def test_a_tag_is_the_same_in_both_tools(client, name, source):
     for tag, count in ("approved", 2), ("env=dev", 2), ("env=prod", 0):
         assert len(json.loads(weft("model", "list", f"/models/{name}", "--tag", tag, "--json"))) == count
 
+    copy = client.copy_model_version(f"models:/{name}/1", f"{name}-copy")
+    assert [copy.tags[key] for key in ("env", "team")] == ["dev", "risk"]
+
 
 def test_a_rollback_passes_over_a_removal(client, name, source):
     for _ in range(2):
