@@ -14,7 +14,7 @@ use weft_core::namespace::inode::{Attr, SlotRef};
 use weft_core::namespace::op::XattrMode;
 use weft_core::namespace::query::Found;
 use weft_core::refusal::Refusal;
-use weft_core::site;
+use weft_core::site::{self, TOMBSTONE_PREFIX};
 use weft_proto::pb::{self, trash_request::Ask};
 
 use crate::client::Client;
@@ -23,9 +23,6 @@ use crate::releases::HeldReleases;
 use crate::servers::Deletion;
 use crate::volume::Volume;
 
-/// The attribute `PREFIX.NAME` of `/` is the tombstone of a guarded volume that was deleted from `/NAME`. Its value is
-/// the version of the cluster map at that time. In this namespace only the superuser writes, and every user reads.
-const TOMBSTONE_PREFIX: &[u8] = b"security.weft.deleted.";
 /// This many of the longest names fit into a directory's list of attributes.
 const MAX_TOMBSTONES: usize = 200;
 
@@ -233,6 +230,8 @@ impl Volume {
         match self.set_xattr(&root, Ino::ROOT, tombstone, version, XattrMode::Set).await {
             // Deleting a volume is the remedy for a full disk.
             Err(Error::Refused(Refusal::NoSpace { .. })) => Ok(()),
+            // An administrator who cannot act as root in `/` has always been able to delete a volume.
+            Err(Error::Refused(Refusal::NotPermitted | Refusal::Denied)) => Ok(()),
             set => set,
         }
     }
@@ -269,7 +268,7 @@ impl Volume {
 
     async fn remove_tombstone(&self, tombstone: XattrName) -> Result<()> {
         match self.remove_xattr(&Cred::root(), Ino::ROOT, tombstone).await {
-            Err(Error::Refused(Refusal::NoXattr)) => Ok(()),
+            Err(Error::Refused(Refusal::NoXattr | Refusal::NotPermitted | Refusal::Denied)) => Ok(()),
             removed => removed,
         }
     }

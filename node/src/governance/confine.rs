@@ -3,13 +3,14 @@
 use weft_core::access::group_gids::carried;
 use weft_core::access::principal::{NOBODY, Principal};
 use weft_core::entry::Cred;
-use weft_core::ids::{ClientId, VolumeId};
+use weft_core::ids::{ClientId, Ino, VolumeId};
 use weft_core::machine;
+use weft_core::name::Name;
 use weft_core::namespace::inode::SlotRef;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::query::{Answer, Found, Query};
 use weft_core::refusal::Refusal;
-use weft_core::site::Volume;
+use weft_core::site::{TOMBSTONE_PREFIX, Volume};
 
 use super::Request;
 use crate::meta::Group;
@@ -48,7 +49,8 @@ impl Request<'_> {
         cred
     }
 
-    /// [`Request::confine`] for a mutation. Root still attaches and detaches its own tenant's volumes.
+    /// [`Request::confine`] for a mutation. Root still attaches and detaches its own tenant's volumes, and keeps
+    /// their tombstones.
     pub(crate) async fn confine_op(&self, group: &Group, cred: &mut Cred, op: &mut Op) -> Result<(), Refusal> {
         let others = if let Op::TakeSnapshot { also, .. } = op { &also[..] } else { &[] };
         if !self.is_confined_in(self.volume) && !others.iter().any(|volume| self.is_confined_in(*volume)) {
@@ -58,10 +60,17 @@ impl Request<'_> {
         match op {
             Op::MakeJunction { slot, .. } if self.owns(*slot) == Some(true) => return Ok(()),
             Op::RemoveJunction { parent, name } => {
-                let lookup = Query::Lookup { parent: *parent, name: name.clone() };
-                let found = group.read(|view| machine::query(view, self.volume, ClientId(0), cred, &lookup)).await?;
                 // A junction may outlast its volume.
-                if matches!(found, Ok(Answer::Found(Found::Junction(slot))) if self.owns(slot) != Some(false)) {
+                if self.junction(group, cred, *parent, name).await?.is_some_and(|slot| self.owns(slot) != Some(false)) {
+                    return Ok(());
+                }
+            }
+            Op::SetXattr { ino: Ino::ROOT, name, .. } | Op::RemoveXattr { ino: Ino::ROOT, name } => {
+                if let Some(entry) = name.as_bytes().strip_prefix(TOMBSTONE_PREFIX)
+                    && let Ok(entry) = Name::parse(entry.to_vec())
+                    && let Some(slot) = self.junction(group, cred, Ino::ROOT, &entry).await?
+                    && self.owns(slot) == Some(true)
+                {
                     return Ok(());
                 }
             }
@@ -75,6 +84,12 @@ impl Request<'_> {
         }
         squash(cred, self.user);
         Ok(())
+    }
+
+    async fn junction(&self, group: &Group, cred: &Cred, parent: Ino, name: &Name) -> Result<Option<SlotRef>, Refusal> {
+        let lookup = Query::Lookup { parent, name: name.clone() };
+        let found = group.read(|view| machine::query(view, self.volume, ClientId(0), cred, &lookup)).await?;
+        Ok(if let Ok(Answer::Found(Found::Junction(slot))) = found { Some(slot) } else { None })
     }
 
     /// Whether a junction leads to the user's tenant; `None` if it leads nowhere.

@@ -364,6 +364,7 @@ fn the_trail_has_administrative_acts_and_counts_every_file() {
     sam.run("weft snapshot create v@s; weft snapshot create v@t; weft snapshot delete v@t");
     admin.run("weft volume quota v --bytes 1G");
     sam.run("weft snapshot rollback v@s --keep old; weft volume delete v --yes");
+    sam.fails("weft mkdir -p /v/d", "is deleted");
     sam.run("weft user add etl --out etl; weft key create --user etl");
     let said = admin.run("weft user revoke sam 2>&1");
     assert!(said.contains("a key of user etl") && said.contains("credentials of the users etl"), "{said}");

@@ -378,6 +378,9 @@ pub struct Volume {
 
 /// The name of the root volume, which `weft mount` shows. Other volumes appear at junctions in it.
 pub const ROOT_VOLUME: &str = "root";
+/// The attribute `PREFIX.NAME` of `/` is the tombstone of a guarded volume that was deleted from `/NAME`. Its value is
+/// the version of the cluster map at that time. In this namespace only the superuser writes, and every user reads.
+pub const TOMBSTONE_PREFIX: &[u8] = b"security.weft.deleted.";
 
 /// A placement group.
 #[derive(Clone, Debug, PartialEq, Eq)]
