@@ -16,7 +16,7 @@ fn a_strict_policy_governs_the_volumes_below_it() {
     admin.run("weft policy attach risk /open; weft mv /open /risk/open");
 
     for volume in ["nested", "late", "moved"] {
-        admin.run(&format!("weft snapshot create {volume}@s; weft volume clone {volume}@s {volume}2"));
+        admin.run(&format!("weft snapshot create {volume}@s; weft volume clone {volume}@s {volume}2 --at /{volume}2"));
         admin.run(&format!("weft ls /{volume}2"));
         intern.fails(&format!("weft ls /{volume}2"), "denied");
     }
