@@ -400,6 +400,11 @@ impl Group {
         self.machine.fence().level()
     }
 
+    /// See [`Clock::was_suspended_since`].
+    pub(crate) fn was_suspended_since(&self, at: Instant) -> bool {
+        self.clock.was_suspended_since(at)
+    }
+
     /// The time by which data is purged for its age: see [`crate::clock`].
     pub(crate) fn settled_now(&self) -> Timestamp {
         self.clock.settled()

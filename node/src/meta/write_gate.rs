@@ -1,8 +1,8 @@
 //! Holds back writes while a standby may have taken over from this cluster without its knowledge.
 //!
 //! In a cluster with a standby, a node accepts writes only under a lease from the leader of the system group, which
-//! grants it after its [check](crate::site::standby_check). A node that starts, or has been cut off, therefore waits
-//! for that check. Other clusters need no such lease.
+//! grants it after its [check](crate::site::standby_check). A node that starts, or has been cut off or suspended,
+//! therefore waits for that check. Other clusters need no such lease.
 
 use std::time::Duration;
 
@@ -28,14 +28,15 @@ enum State {
     Starting,
     /// The cluster has no standby.
     Open,
-    /// It has one, or may have.
-    OpenUntil(Instant),
+    /// It has one, or may have. The lease began when its heartbeat was `sent`.
+    Leased { sent: Instant, end: Instant },
 }
 
 impl WriteGate {
     /// Holds back writes until a heartbeat allows them.
     pub(super) fn close(&self) {
-        self.0.send_replace(State::OpenUntil(Instant::now()));
+        let now = Instant::now();
+        self.0.send_replace(State::Leased { sent: now, end: now });
     }
 
     /// Takes the reply to the heartbeat that was `sent` then. A lease is never cut short, so that a quick change of the
@@ -45,18 +46,18 @@ impl WriteGate {
         self.0.send_modify(|state| {
             *state = match *state {
                 _ if !reply.has_standby => State::Open,
-                State::OpenUntil(end) => State::OpenUntil(end.max(sent + lease)),
-                State::Starting | State::Open => State::OpenUntil(sent + lease),
+                State::Leased { end, .. } if end > sent + lease => *state,
+                _ => State::Leased { sent, end: sent + lease },
             };
         });
     }
 
     /// `None` if it is not known yet.
-    fn is_open(&self) -> Option<bool> {
+    fn is_open(&self, was_suspended_since: impl Fn(Instant) -> bool) -> Option<bool> {
         match *self.0.borrow() {
             State::Starting => None,
             State::Open => Some(true),
-            State::OpenUntil(end) => Some(Instant::now() < end),
+            State::Leased { sent, end } => Some(Instant::now() < end && !was_suspended_since(sent)),
         }
     }
 }
@@ -64,7 +65,7 @@ impl WriteGate {
 impl Group {
     /// Whether writes must wait. A frozen group refuses them by itself.
     pub(crate) fn holds_writes(&self) -> Result<bool, Refusal> {
-        match self.write_gate().is_open() {
+        match self.write_gate().is_open(|at| self.was_suspended_since(at)) {
             Some(true) => Ok(false),
             _ if self.is_frozen() => Ok(false),
             Some(false) => Ok(true),
@@ -106,22 +107,37 @@ mod tests {
         let lease_ms = LEASE.as_millis() as u32;
         let reply = pb::HeartbeatReply { lease_ms, has_standby, holds_writes, ..Default::default() };
         gate.on_heartbeat(&reply, Instant::now());
-        gate.is_open()
+        gate.is_open(|_| false)
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_cluster_with_a_standby_needs_a_lease_to_write() {
         let gate = WriteGate::default();
-        assert_eq!(gate.is_open(), None);
+        assert_eq!(gate.is_open(|_| false), None);
         assert_eq!(answer(&gate, true, true), Some(false));
         assert_eq!(answer(&gate, true, false), Some(true));
         assert_eq!(answer(&gate, true, true), Some(true), "the lease goes on");
 
         tokio::time::advance(LEASE).await;
-        assert_eq!(gate.is_open(), Some(false));
+        assert_eq!(gate.is_open(|_| false), Some(false));
 
         assert_eq!(answer(&gate, false, false), Some(true));
         tokio::time::advance(100 * LEASE).await;
-        assert_eq!(gate.is_open(), Some(true));
+        assert_eq!(gate.is_open(|_| false), Some(true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_suspend_ends_the_lease() {
+        let gate = WriteGate::default();
+        answer(&gate, true, false);
+        let resumed = Instant::now();
+        let is_open = || gate.is_open(|at| at <= resumed);
+        assert_eq!(is_open(), Some(false));
+
+        tokio::time::advance(LEASE / 10).await;
+        answer(&gate, true, true);
+        assert_eq!(is_open(), Some(false), "the leader still checks");
+        answer(&gate, true, false);
+        assert_eq!(is_open(), Some(true));
     }
 }

@@ -495,6 +495,7 @@ fn heartbeat<'a>(
             ..Default::default()
         };
         leader.degraded_disks.answer(from.node, &mut reply, tokio::time::Instant::now());
+        leader.standby_check.end_if_suspended(|at| group.was_suspended_since(at));
         group.read_local(|view| leader.standby_check.on_heartbeat(view, &mut reply))?;
 
         if let Some(generations) = leader.generations.get() {

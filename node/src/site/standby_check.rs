@@ -1,8 +1,8 @@
 //! Finds out whether a standby has taken over while the cluster was down, on the leader of the system group.
 //!
 //! A check begins with the first heartbeat that a leader answers, and with the first after a pause, as when it had no
-//! quorum. It ends once each standby has answered with its claim, or after a few seconds. Until then the leader's
-//! heartbeat replies keep the nodes' write gates closed.
+//! quorum or was suspended. It ends once each standby has answered with its claim, or after a few seconds. Until then
+//! the leader's heartbeat replies keep the nodes' write gates closed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -50,6 +50,11 @@ impl StandbyCheck {
         if let Some(check) = self.last.lock().as_mut() {
             check.awaited.remove(&site);
         }
+    }
+
+    /// Has the next heartbeat begin a check, if the machine was suspended. The monotonic clock shows no such pause.
+    pub(super) fn end_if_suspended(&self, was_suspended_since: impl Fn(Instant) -> bool) {
+        self.last.lock().take_if(|check| was_suspended_since(check.began));
     }
 
     /// Adds to the reply to a heartbeat, for which a quorum has confirmed this leader. No entry may be applied to
@@ -113,5 +118,18 @@ mod tests {
 
         assert!(check.is_pending(&SITES, start + 10 * LEASE));
         assert!(begun.has_changed().unwrap());
+    }
+
+    #[test]
+    fn an_answer_from_before_a_suspend_does_not_count() {
+        let check = StandbyCheck::new(LEASE);
+        let start = Instant::now();
+        check.is_pending(&SITES, start);
+        SITES.into_iter().for_each(|site| check.note_answer(site));
+
+        check.end_if_suspended(|_| false);
+        assert!(!check.is_pending(&SITES, start));
+        check.end_if_suspended(|_| true);
+        assert!(check.is_pending(&SITES, start));
     }
 }
