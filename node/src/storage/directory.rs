@@ -16,7 +16,7 @@ use crate::leader::ask_leader;
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which the copy is compared with the cluster map, even if that does not change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval at which a copy with tiers is read again, even if the cluster map does not change.
+/// The interval at which the copy is read again in a possible standby, even if the cluster map does not change.
 const REREAD_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Storage {
@@ -37,11 +37,11 @@ impl Storage {
     }
 
     /// A standby takes over its source's changes of tiers without a new cluster map. Only nodes with a replica of the
-    /// system group know that they are in a standby, so all poll.
+    /// system group know that they are in a standby, so all poll if the cluster trusts a site.
     pub(super) async fn poll_directory(&self) {
         loop {
             tokio::time::sleep(REREAD_INTERVAL).await;
-            if !self.is_enabled() {
+            if !self.is_enabled() || self.map.get().peers.is_empty() {
                 continue;
             }
 
