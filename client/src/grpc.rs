@@ -572,8 +572,13 @@ impl Servers for Grpc {
 
     async fn open_session(&self, addr: &str, call: Call, group: GroupId) -> Result<(Duration, Bytes), Refusal> {
         let wait = call.wait;
-        let process = self.process.get().cloned();
-        let request = pb::OpenSessionRequest { envelope: Some(envelope(call).to_wire()), group: group.0, process };
+        let request = pb::OpenSessionRequest {
+            first_client: call.first_client.0,
+            envelope: Some(envelope(call).to_wire()),
+            group: group.0,
+            process: self.process.get().cloned(),
+        };
+
         let reply = answer(addr, wait, self.meta(addr)?.open_session(request)).await?;
         self.has_fences.fetch_or(FeatureLevel(reply.level) >= FeatureLevel::REFERENCES, Ordering::Relaxed);
         self.tickets.lock().note_capability(&reply.capability);
@@ -618,6 +623,7 @@ impl Servers for Grpc {
         let wait = call.wait;
         let refs = |list: Vec<_>| list.into_iter().map(|(volume, ino)| convert::inode_ref(volume, ino)).collect();
         let request = pb::KeepAliveRequest {
+            first_client: call.first_client.0,
             envelope: Some(envelope(call).to_wire()),
             group: group.0,
             not_open: refs(state.not_open),

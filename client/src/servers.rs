@@ -30,6 +30,8 @@ use crate::status::NodeReport;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Call {
     pub(crate) client: ClientId,
+    /// In a session, the id that this client got when it connected. It outlasts a replaced session's.
+    pub(crate) first_client: ClientId,
     pub(crate) space: SpaceId,
     /// The request's sequence number; 0 for queries.
     pub(crate) seq: Seq,

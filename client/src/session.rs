@@ -285,6 +285,7 @@ impl Shared {
     pub(crate) fn session_call(&self, session: &Session, wait: Duration) -> Call {
         Call {
             client: session.client,
+            first_client: ClientId(self.client_id.load(Ordering::Relaxed)),
             space: session.space,
             map_version: self.topology.map().version,
             wait,

@@ -1,10 +1,11 @@
-//! Detects deadlocks of byte-range locks that span metadata groups, from the wait-for edges of all leaders.
+//! Detects deadlocks of byte-range locks that span sessions of a client, from the wait-for edges of all leaders.
 //!
 //! Invariants:
 //! - The leaders answer at different moments, so their edges can form a phantom cycle. A cycle counts only if the same
 //!   polls wait in two successive rounds: all of them then waited at once.
 //! - Of the owners in a cycle only the greatest fails, so the leaders need not agree on a victim.
-//! - A node that does not answer only delays the detection.
+//! - A replaced session has a new client id, so owners are identified by their client's first id. A new leader learns
+//!   it from the next keep-alive. That, or a node that does not answer, only delays the detection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,12 +13,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use weft_core::ids::NodeId;
+use weft_core::ids::{ClientId, NodeId, VolumeId};
 use weft_core::namespace::lock::{self, LockKind, LockRequest};
 use weft_proto::link::MESSAGE_LIMIT;
 use weft_proto::pb::sessions_client::SessionsClient;
 use weft_proto::{PROTOCOL, pb};
 
+use super::group::Group;
 use super::groups::Groups;
 
 /// A shorter wait causes no request to other nodes.
@@ -27,7 +29,7 @@ const RPC_TIMEOUT: Duration = Duration::from_millis(300);
 /// The waiters on a node share a round for this long.
 const ROUND_TTL: Duration = Duration::from_millis(700);
 
-/// A client, and a lock owner in it.
+/// A client's first id, and a lock owner in it.
 type Owner = (u64, u64);
 
 /// One owner waits for a lock of another.
@@ -49,10 +51,11 @@ pub(super) struct DeadlockDetector {
 
 impl DeadlockDetector {
     /// Completes only if `wait` must fail to break a cycle. It checks once, so each long poll calls it anew.
-    pub(super) async fn chosen_as_victim(&self, groups: &Groups, wait: LockRequest) {
-        if wait.lock.kind == LockKind::Range && groups.map().get().groups.len() > 1 {
+    pub(super) async fn chosen_as_victim(&self, groups: &Groups, group: &Group, wait: LockRequest) {
+        if wait.lock.kind == LockKind::Range {
             tokio::time::sleep(DELAY).await;
-            if self.confirm(groups, (wait.client.0, wait.lock.owner)).await {
+            let client = first_client(group, wait.volume, wait.client);
+            if self.confirm(groups, (client.0, wait.lock.owner)).await {
                 return;
             }
         }
@@ -79,9 +82,12 @@ impl DeadlockDetector {
             return edges.clone();
         }
 
-        let mut nodes = BTreeSet::new();
-        for group in &groups.map().get().groups {
-            nodes.extend(group.replicas.iter().map(|replica| replica.node));
+        // This node leads the waiter's group, so with one group it has all edges.
+        let mut nodes = BTreeSet::from([groups.me().node]);
+        if groups.map().get().groups.len() > 1 {
+            for group in &groups.map().get().groups {
+                nodes.extend(group.replicas.iter().map(|replica| replica.node));
+            }
         }
 
         let edges = Arc::new(round(groups, &nodes).await);
@@ -100,14 +106,19 @@ pub(super) fn local_waits(groups: &Groups) -> Vec<pb::LockWait> {
             waits.extend(conflicts.iter().map(|conflict| pb::LockWait {
                 group: group.id().0,
                 ticket,
-                waiter_client: wait.client.0,
+                waiter_client: first_client(&group, wait.volume, wait.client).0,
                 waiter_owner: wait.lock.owner,
-                holder_client: conflict.client.0,
+                holder_client: first_client(&group, wait.volume, conflict.client).0,
                 holder_owner: conflict.lock.owner,
             }));
         }
     }
     waits
+}
+
+fn first_client(group: &Group, volume: VolumeId, client: ClientId) -> ClientId {
+    let Ok(Some(space)) = group.read_local(|view| lock::space_of(view, volume)) else { return client };
+    group.sessions().lock().first_client((client, space))
 }
 
 async fn round(groups: &Groups, nodes: &BTreeSet<NodeId>) -> Edges {
@@ -141,7 +152,8 @@ async fn ask(groups: &Groups, node: NodeId) -> Option<Vec<pb::LockWait>> {
 /// Whether `owner` is the greatest owner in a cycle.
 fn is_victim(edges: &Edges, owner: Owner) -> bool {
     let mut holders: BTreeMap<Owner, Vec<Owner>> = BTreeMap::new();
-    for edge in edges.iter().filter(|edge| edge.holder <= owner) {
+    // An owner can wait for itself only while its evicted session runs out.
+    for edge in edges.iter().filter(|edge| edge.holder <= owner && edge.holder != edge.waiter) {
         holders.entry(edge.waiter).or_default().push(edge.holder);
     }
 
@@ -172,6 +184,7 @@ mod tests {
     #[test]
     fn each_cycle_has_one_victim_and_a_chain_has_none() {
         assert!(victims(&[(4, 3), (3, 2), (2, 1), (4, 1)]).is_empty());
+        assert!(victims(&[(1, 1)]).is_empty());
         assert_eq!(victims(&[(1, 3), (3, 2), (2, 1)]), [3]);
         assert_eq!(victims(&[(1, 2), (2, 1), (4, 2)]), [2], "a waiter behind the cycle goes on waiting");
         assert_eq!(victims(&[(1, 2), (2, 1), (3, 4), (4, 3)]), [2, 4]);

@@ -440,7 +440,7 @@ impl MetaService {
             let found = tokio::select! {
                 biased;
                 found = group.until_free(wait, reserves, until) => found?,
-                () = Box::pin(self.deadlocks.chosen_as_victim(&self.groups, wait)) => return Err(Refusal::Deadlock),
+                () = Box::pin(self.deadlocks.chosen_as_victim(&self.groups, &group, wait)) => return Err(Refusal::Deadlock),
             };
             return Ok(convert::query_reply(&Answer::Obstacle(found)));
         }
@@ -830,7 +830,7 @@ impl Meta for MetaService {
         &self,
         request: Request<pb::OpenSessionRequest>,
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        let identity = Identity::of(&request, request.get_ref().process.as_ref());
+        let identity = Identity::of(&request, request.get_ref().process.as_ref(), request.get_ref().first_client);
         answer(admitted(request, |wire| &mut wire.envelope, |who, wire| self.open(who, identity, wire)).await)
     }
 
@@ -842,7 +842,7 @@ impl Meta for MetaService {
     }
 
     async fn keep_alive(&self, request: Request<pb::KeepAliveRequest>) -> Result<Response<pb::KeepAliveReply>, Status> {
-        let identity = Identity::of(&request, request.get_ref().process.as_ref());
+        let identity = Identity::of(&request, request.get_ref().process.as_ref(), request.get_ref().first_client);
         let work = |who, wire| self.handle_keep_alive(who, identity, wire);
         answer(admitted(request, |wire| &mut wire.envelope, work).await)
     }

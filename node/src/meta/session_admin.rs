@@ -54,10 +54,12 @@ pub(crate) struct Identity {
     user: String,
     address: Option<SocketAddr>,
     process: Option<pb::ClientProcess>,
+    /// The id of the client's first sessions, if it has told it.
+    pub(super) first_client: Option<ClientId>,
 }
 
 impl Identity {
-    pub(super) fn of<T>(request: &Request<T>, process: Option<&pb::ClientProcess>) -> Identity {
+    pub(super) fn of<T>(request: &Request<T>, process: Option<&pb::ClientProcess>, first_client: u64) -> Identity {
         let bounded = |text: &str| text.chars().take(MAX_TEXT).collect::<String>();
         let process = process.map(|process| pb::ClientProcess {
             host: bounded(&process.host),
@@ -67,7 +69,8 @@ impl Identity {
 
         let user = auth::who(request).user().map(|user| user.principal.name.clone()).unwrap_or_default();
         let address = request.extensions().get::<Peer>().and_then(|peer| peer.from);
-        Identity { user, address, process }
+        let first_client = (first_client != 0).then_some(ClientId(first_client));
+        Identity { user, address, process, first_client }
     }
 }
 
@@ -284,7 +287,7 @@ impl Lister<'_> {
             return None;
         }
 
-        let Identity { user, address, process } = table.identity(key);
+        let Identity { user, address, process, .. } = table.identity(key);
         let address = address.map(|address| address.to_string()).unwrap_or_default();
         let idle_ms = u64::try_from(table.idle(key, Instant::now()).as_millis()).unwrap_or(u64::MAX);
         Some(pb::ListedSession { client: client.0, idle_ms, user, address, process, ..stored })

@@ -142,6 +142,11 @@ impl SessionTable {
         self.sessions.get(&key).map(|session| session.identity.clone()).unwrap_or_default()
     }
 
+    /// The id that a session's client has in all spaces, even after some of its sessions were replaced.
+    pub(super) fn first_client(&self, key: SessionKey) -> ClientId {
+        self.sessions.get(&key).and_then(|session| session.identity.first_client).unwrap_or(key.0)
+    }
+
     /// How long this leader has not heard from a session.
     pub(super) fn idle(&self, key: SessionKey, now: Instant) -> Duration {
         let seen = self.sessions.get(&key).and_then(|session| session.seen).or(self.since);

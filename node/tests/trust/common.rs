@@ -171,8 +171,11 @@ impl RawSession {
         until("a session", async || {
             for node in nodes {
                 hand.leader = node.addr().to_string();
-                let open =
-                    pb::OpenSessionRequest { envelope: Some(hand.envelope().to_wire()), group: group.0, process: None };
+                let open = pb::OpenSessionRequest {
+                    envelope: Some(hand.envelope().to_wire()),
+                    group: group.0,
+                    ..Default::default()
+                };
                 if let Ok(reply) = hand.meta().open_session(open).await {
                     hand.capability = reply.into_inner().capability;
                     return !hand.capability.is_empty();

@@ -54,7 +54,7 @@ async fn a_tenant_administrator_manages_only_the_tenants_volumes() {
                 .open_session(pb::OpenSessionRequest {
                     envelope: Some(Envelope { space, ..envelope() }.to_wire()),
                     group: hand.group.0,
-                    process: None,
+                    ..Default::default()
                 })
                 .await,
         ),

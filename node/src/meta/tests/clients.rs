@@ -41,10 +41,20 @@ pub(super) struct TestClient {
 
 impl TestClient {
     pub(super) async fn open(cluster: &Cluster, counter: u64) -> TestClient {
+        TestClient::open_after(cluster, counter, ClientId(0)).await
+    }
+
+    /// Opens a later session of the client that began as `first`.
+    async fn open_after(cluster: &Cluster, counter: u64, first: ClientId) -> TestClient {
         let addrs = (0..cluster.nodes.len()).map(|at| cluster.addr(at)).collect();
         let client = ClientId::new(SiteId(1), counter);
         let client = TestClient { addrs, dial: Arc::new(TestNet), client, cred: Cred::root(), seq: AtomicU64::new(1) };
-        let request = || pb::OpenSessionRequest { envelope: Some(client.envelope(0)), group: GROUP.0, process: None };
+        let request = || pb::OpenSessionRequest {
+            envelope: Some(client.envelope(0)),
+            group: GROUP.0,
+            process: None,
+            first_client: first.0,
+        };
         let opened = client.until_known(|mut at| async move { at.open_session(request()).await }).await;
         assert!(opened.expect("a session opens").keepalive_ms > 0);
         client
@@ -418,6 +428,27 @@ async fn locks_survive_a_leader_change_and_expire_with_an_unresponsive_client() 
     while !other.waits(ino, byte(0)).await.expect("it will be free") {}
     assert_eq!(other.lock(ino, &[byte(0)], true).await, Ok(true));
     assert!(matches!(holder.lock(ino, &[byte(0)], true).await, Err(Refusal::SessionEnded { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deadlock_is_detected_across_the_ids_of_a_client() {
+    let cluster = with_volume().await;
+    let one = TestClient::open(&cluster, 1).await;
+    let other = TestClient::open(&cluster, 2).await;
+    let successor = TestClient::open_after(&cluster, 3, one.client).await;
+    let ino = one.create("locked").await.expect("a new file").ino;
+    for (client, at) in [(&one, 0), (&other, 1)] {
+        client.lock(ino, &[byte(at)], false).await.expect("free");
+    }
+
+    let outcome = loop {
+        let outcome = tokio::join!(successor.waits(ino, byte(1)), other.waits(ino, byte(0)));
+        // Retry if the two waits did not overlap. Without detection, the silent holders expire.
+        if outcome != (Ok(false), Ok(false)) {
+            break outcome;
+        }
+    };
+    assert_eq!(outcome, (Ok(false), Err(Refusal::Deadlock)));
 }
 
 #[tokio::test(start_paused = true)]
