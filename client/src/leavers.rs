@@ -253,7 +253,8 @@ mod tests {
 
     #[test]
     fn an_administrators_acts_name_the_secrets_that_remain() {
-        let (uids, gids) = ("7".parse().unwrap(), "*".parse().unwrap());
+        let uids = "7".parse().unwrap();
+        let gids = "*".parse().unwrap();
         let etl = Principal { uids, gids, groups: vec!["a".into(), "b".into()], ..user("etl").principal };
         let key = AccessKey { id: "WEFT1".into(), user: "etl".into(), cred: Default::default(), created: 0 };
         let keys = [key];

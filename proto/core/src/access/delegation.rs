@@ -152,7 +152,8 @@ pub fn check_rule(view: &dyn View, by: PrincipalId, change: &Change) -> Result<R
     }
 
     for (old, written) in changed_rights(view, &users, by, change)? {
-        let (old, new) = (old.for_outsiders(), written.for_outsiders());
+        let old = old.for_outsiders();
+        let new = written.for_outsiders();
         let mut gaining = live(&users).filter(|user| needs_given_terms(&new, user) && !old.matches(user)).peekable();
         if gaining.peek().is_none() {
             continue;
