@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use weft_core::access::delegation;
 use weft_core::access::principal::Principal;
+use weft_core::access::{delegation, held_secrets};
 use weft_core::governance::audit::{self, Event, action};
 use weft_core::governance::{
     self, Change, GovernAnswer, GovernAsk, Rules, catalog, erasures, governs, holds, proposals, protection, releases,
@@ -81,6 +81,7 @@ async fn change(leader: &ClusterLeader, group: &Group, by: PrincipalId, change: 
         let view = linear(group).await?;
         governance::decisions::check(&*view, by, &change).map_err(failed)??;
         delegation::check_rule(&*view, by, &change).map_err(failed)??;
+        held_secrets::check_change(&*view, leader.trust_admin.clock.now(), by, &change).map_err(failed)??;
     }
 
     match change.is_frequent() {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use weft_core::access::held_secrets;
 use weft_core::access::principal::{FEDERATED, IdRanges, OWN_UIDS, Principal};
 use weft_core::codec;
 use weft_core::ids::{Incarnation, NodeId, PrincipalId, ReplicaId, SiteId, TenantId};
@@ -316,6 +317,10 @@ async fn add_user(leader: &ClusterLeader, group: &Group, add: pb::AddUser) -> Re
         let name = &principal.name;
         return Err(invalid(&format!("the name {name} belongs to a user of an identity provider: choose another")));
     }
+
+    let now = leader.trust_admin.clock.now();
+    held_secrets::check_new_user(&*linear(group).await?, now, &principal).map_err(failed)??;
+
     if principal.uids.0.is_empty() {
         principal.uids = unused_uid(&users, &*leader.trust_admin.dice);
         if principal.gids.0.is_empty() {

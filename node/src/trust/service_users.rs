@@ -1,5 +1,6 @@
 //! Issues the credentials of a group's service users. The state machine decides whether the caller gets one.
 
+use weft_core::access::held_secrets;
 use weft_core::access::principal::Principal;
 use weft_core::governance::{Change, service_users};
 use weft_core::ids::{PrincipalId, TenantId};
@@ -27,6 +28,9 @@ pub(super) async fn certify(keys: &Keys<'_>, ask: pb::CertifyService) -> Result<
             let name = ask.name.clone();
             let uid_seed = keys.leader.trust_admin.dice.roll();
             let change = Change::AddServiceUser { by, name, group, tenant: TenantId(ask.tenant), uid_seed, until };
+            let now = keys.leader.trust_admin.clock.now();
+            keys.group.read_local(|view| held_secrets::check_change(view, now, PrincipalId(0), &change))??;
+
             propose(keys.leader, keys.group, change).await?;
             find(keys.group, caller, &ask.name)?
         }

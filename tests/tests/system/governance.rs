@@ -500,7 +500,13 @@ fn a_tenants_administrator_manages_the_users_of_that_tenant_only() {
     let create = "weft policy create formulas --read g:chemists --write ''";
     admin.fails(create, "would admit user ada");
     admin.fails("weft policy set pay --write g:chemists", "would admit user ada");
-    admin.run(&format!("weft user set ada --group chemists; {create}"));
+
+    // Lena has made the credential of ada, and a key.
+    lena.run("weft key create --user ada");
+    admin.run("weft user set ada --group chemists");
+    admin.fails(create, "weft key revoke WEFT");
+    admin.fails("weft user set ada --group payroll", "weft user revoke ada");
+    admin.run(&format!("weft user revoke ada; weft user add ada --tenant lab --group chemists --out ada; {create}"));
 
     // The policy formulas now admits ada and the service user, but not lena.
     admin.run("weft user add job --service-of chemists --tenant lab --out job");
@@ -518,7 +524,7 @@ fn a_tenants_administrator_manages_the_users_of_that_tenant_only() {
 
     lena.run("weft user revoke ada");
     let done = each(&lena.json("weft audit --user lena --json"), "action");
-    assert_eq!(done, ["user-added", "user-changed", "user-renewed", "user-revoked"]);
+    assert_eq!(done, ["user-added", "user-changed", "user-renewed", "access-key-created", "user-revoked"]);
 }
 
 #[test]

@@ -69,11 +69,11 @@ pub fn check_reach(view: &dyn View, admin: &Principal, user: &Principal) -> Resu
     Ok(Err(Refusal::NotTrusted { why }))
 }
 
-fn is_tenant_admin(user: &Principal) -> bool {
+pub(super) fn is_tenant_admin(user: &Principal) -> bool {
     user.is_admin() && !user.is_cluster_admin()
 }
 
-fn is_own_service(member: &Principal, user: &Principal) -> bool {
+pub(super) fn is_own_service(member: &Principal, user: &Principal) -> bool {
     user.is_service() && service_users::is_member(member, user)
 }
 
@@ -240,7 +240,7 @@ fn is_sponsored(expr: &Expr, user: &Principal, users: &[User], editors: &BTreeMa
 
 /// The expressions that hold in the volumes of tenant 0, as they apply to a tenant's users, each with what it
 /// belongs to.
-fn shared_rights(view: &dyn View) -> Result<Vec<(String, Expr)>, ViewError> {
+pub(super) fn shared_rights(view: &dyn View) -> Result<Vec<(String, Expr)>, ViewError> {
     let mut all = Vec::new();
     for policy in rules(view)?.policies.into_iter().filter(|policy| policy.tenant.0 == 0) {
         let what = format!("the cluster's policy {}", policy.name);

@@ -14,6 +14,7 @@ pub mod door;
 pub mod ended_shares;
 pub mod group_gids;
 pub mod guard;
+pub mod held_secrets;
 pub mod principal;
 pub mod teams;
 pub mod ticket;

@@ -18,7 +18,7 @@ pub use self::archive::AuditArchive;
 pub(crate) use self::dates::RingDates;
 pub(crate) use self::eviction::RingIndex;
 pub use self::origin::Origin;
-pub(crate) use self::owners::{date_swap, note_swap, note_user, user_editors};
+pub(crate) use self::owners::{date_swap, note_swap, note_user, secret_makers, user_editors};
 pub use self::read::{page, page_from, ranked_page};
 use super::Counters;
 use super::change::Context;

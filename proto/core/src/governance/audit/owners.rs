@@ -3,7 +3,7 @@
 //! From feature level 11 on, such a change records the ends of both rings, and an event's position decides. Earlier
 //! changes recorded only their time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use super::{Event, SKEW_MS};
@@ -58,6 +58,25 @@ pub(crate) fn user_editors(view: &dyn View) -> Result<BTreeMap<String, String>, 
         ControlFlow::Continue(())
     })?;
     Ok(editors)
+}
+
+/// For each `key ID` and `user NAME (ID)`, the names of the users who made its secrets, as far as the trail reaches.
+pub(crate) fn secret_makers(view: &dyn View) -> Result<BTreeMap<String, BTreeSet<String>>, ViewError> {
+    let mut makers = BTreeMap::<String, BTreeSet<String>>::new();
+    super::scan(view, true, 0..Counters::read(view)?.changes, |_, mut event| {
+        let separator = match event.action.as_str() {
+            "user-added" | "user-renewed" => ":",
+            "access-key-created" => " of ",
+            _ => return ControlFlow::Continue(()),
+        };
+
+        event.take_origin();
+        if let Some((secret, _)) = event.detail.split_once(separator) {
+            makers.entry(secret.to_string()).or_default().insert(event.user);
+        }
+        ControlFlow::Continue(())
+    })?;
+    Ok(makers)
 }
 
 /// Recognises a user's own events.
