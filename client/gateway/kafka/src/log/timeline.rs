@@ -18,8 +18,6 @@ pub(super) const FAILOVER_GAP: i64 = 1 << 28;
 const MAX_RATE: i64 = 64;
 /// Bounds the effect of a clock that is far ahead: about 35 years.
 const MAX_GAP: i64 = 1 << 46;
-/// For this long after a loss, a missing topic may be one that the copy lacks.
-const RECENT_S: i64 = 7 * 86_400;
 
 /// A stretch of a volume's history in which no acknowledged write was lost.
 #[derive(Clone, Copy)]
@@ -77,16 +75,20 @@ impl Timeline {
 
     /// The same for a log of Weft 0.2.1 or earlier, of which only the time of its last append is known.
     pub(super) fn has_lost_since(&self, appended: Timestamp) -> bool {
-        let is_lossless = |source: LossMarks| source.skip == 0 && source.swap == 0 && source.promoted.is_none();
-        let incomplete = self.promoted.filter(|_| !self.source.is_some_and(is_lossless));
-        self.skip.map(|skip| skip.time).max(incomplete) >= Some(appended)
+        self.last_loss() >= Some(appended)
     }
 
-    /// Whether a topic of this name may have been lost just before this one was created.
+    /// Whether a topic of this name may ever have been lost. A cluster's restore counts for later volumes too, since it
+    /// may have lost a whole volume.
     pub(crate) fn may_replace_lost_topic(&self) -> bool {
-        let since = Timestamp { secs: self.born.secs.saturating_sub(RECENT_S), nanos: 0 };
-        let was_rolled_back = self.arrived != 0 && self.cloned >= Some(since);
-        was_rolled_back || self.has_lost_since(since)
+        self.arrived != 0 || self.last_loss().is_some()
+    }
+
+    /// The latest failover or restore that may have lost writes.
+    fn last_loss(&self) -> Option<Timestamp> {
+        let is_lossless = |source: LossMarks| source.skip == 0 && source.swap == 0 && source.promoted.is_none();
+        let incomplete = self.promoted.filter(|_| !self.source.is_some_and(is_lossless));
+        self.skip.map(|skip| skip.time).max(incomplete)
     }
 
     fn skip_count(&self) -> u64 {
@@ -147,14 +149,19 @@ mod tests {
     }
 
     #[test]
-    fn a_new_topic_may_replace_one_that_any_recent_loss_took() {
+    fn a_new_topic_may_replace_one_that_any_loss_took() {
         let rolled_back = Timeline { cloned: Some(at(50)), arrived: 7, ..site(1) };
         let failed_back = promoted(1, Some(promoted(2, None)));
         for lossy in [rolled_back, failed_back, promoted(2, None), restored(site(1), 50)] {
-            assert!(Timeline { born: at(60), ..lossy }.may_replace_lost_topic());
-            assert!(!Timeline { born: at(60 + RECENT_S), ..lossy }.may_replace_lost_topic());
+            for born in [0, 60, 1 << 40] {
+                assert!(Timeline { born: at(born), ..lossy }.may_replace_lost_topic());
+            }
         }
-        assert!(!Timeline { born: at(60), ..promoted(2, Some(site(1))) }.may_replace_lost_topic());
+
+        let clone = Timeline { cloned: Some(at(50)), ..site(1) };
+        for whole in [site(1), clone, promoted(2, Some(site(1)))] {
+            assert!(!whole.may_replace_lost_topic());
+        }
     }
 
     #[test]
