@@ -1,6 +1,9 @@
 //! Governing strict policies: finding and restricting derived data, and lifts. `weft_dataops` has the same by path.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
+use weft_core::access::guard::FIND_EARLIER_LOGS;
 pub use weft_core::access::guard::{LiftAsk, Product};
 use weft_core::entry::Cred;
 use weft_core::governance::hints::Birth;
@@ -28,9 +31,22 @@ impl Client {
 
     /// The releases, runs and logged models of a volume and its snapshots. The volume may be deleted. Governors only.
     pub async fn products(&self, cred: &Cred, volume: &site::Volume) -> Result<Vec<Product>> {
+        self.products_from(cred, volume, Bytes::new()).await
+    }
+
+    /// As [`Client::products`], with the log topics of Weft 0.2.1 or earlier. The leader reads topics to find those.
+    pub async fn products_with_earlier_logs(&self, cred: &Cred, volume: &site::Volume) -> Result<Vec<Product>> {
+        let mut all = self.products_from(cred, volume, Bytes::from_static(FIND_EARLIER_LOGS)).await?;
+
+        // A log is reported for each of its parts.
+        let mut logs = BTreeSet::new();
+        all.retain(|each| !each.inputs.contains(r#""is_log":true"#) || logs.insert((each.dir, each.inputs.clone())));
+        Ok(all)
+    }
+
+    async fn products_from(&self, cred: &Cred, volume: &site::Volume, mut cursor: Bytes) -> Result<Vec<Product>> {
         let volume = self.make_volume(volume);
         let mut all = Vec::new();
-        let mut cursor = Bytes::new();
         loop {
             let GovernAnswer::Products { list, next } = volume.ask(cred, VolumeAsk::Products(cursor)).await? else {
                 return Err(unexpected());

@@ -120,7 +120,7 @@ impl Request<'_> {
     }
 }
 
-/// An endpoint does not compress its records, and these keys come before the bodies.
+/// An endpoint does not compress its records, and these keys are close together.
 fn has_logged_call(sample: &[u8]) -> bool {
     [r#""shadow":"#, r#""route_key":"#].iter().all(|key| memchr::memmem::find(sample, key.as_bytes()).is_some())
 }

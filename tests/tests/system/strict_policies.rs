@@ -69,7 +69,8 @@ fn covering_finds_restored_copies_and_logs_without_lineage() {
         weft model publish f /v/m --input /v/loans@1; weft model publish f /v/m; weft snapshot create v@s
         weft restore /v/m/1 --to /v/copy; weft restore /v/m --to /v/all; weft restore /v/m/1 --to /v/gone
         weft snapshot create v@t; weft rm -r /v/gone; weft restore /v/copy/f --to /v/single
-        weft stream create calls; echo '{"shadow":false,"route_key":null}' | weft stream produce calls --partition 0
+        weft stream create calls; printf '%01000000d\n' 1 2 3 4 5 | weft stream produce calls --partition 0
+        echo '{"shadow":false,"route_key":null}' | weft stream produce calls --partition 0
         weft stream create other; echo x | weft stream produce other --partition 0"#,
     );
 

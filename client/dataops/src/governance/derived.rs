@@ -199,7 +199,7 @@ impl Graph<'_> {
 
         let mut problems = Vec::new();
         for volume in &volumes {
-            let products = fs.client().products(fs.cred(), volume).await;
+            let products = fs.client().products_with_earlier_logs(fs.cred(), volume).await;
             if let Err(error) = &products {
                 problems.push(format!("volume {} was not examined: {error}", volume.name));
             }

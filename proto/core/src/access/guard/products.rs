@@ -2,8 +2,11 @@
 //!
 //! A search pages through the volume's directory entries, and then through those that only its snapshots have. It then
 //! does the same with extended attributes, which mark the restored copies of products.
+//!
+//! An endpoint of Weft 0.2.1 left no document in its log. A search that starts at [`FIND_EARLIER_LOGS`] also returns all
+//! records that could be such a log's, as *samples* of bounded size.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 
@@ -24,16 +27,21 @@ use crate::{codec, keys};
 /// With a product's birth, the name of an empty attribute on a restored copy of that product or of a part of it.
 pub const COPY_XATTR_PREFIX: &str = "user.weft.copy-of.";
 
+/// The first cursor of a search that also returns samples. Its later cursors are this, an offset in a segment, and a key.
+pub const FIND_EARLIER_LOGS: &[u8] = &[keys::END];
+
 pub(super) const MANIFEST: &[u8] = b"weft-release.json";
 const SERVED: &[u8] = b"weft-served.json";
 const TOPIC: &[u8] = b"topic.json";
-const DOCUMENTS: [&[u8]; 5] = [MANIFEST, SERVED, TOPIC, b"run.json", b"model.json"];
+const DOCUMENTS: [&[u8]; 4] = [MANIFEST, SERVED, b"run.json", b"model.json"];
 const PAGE_ENTRIES: usize = 8192;
 const PAGE_DOCUMENTS: usize = 64;
 /// No run's document is longer, nor the description in a manifest.
 pub(super) const MAX_READ_BYTES: u64 = 8 << 20;
-/// How much of a topic is read to recognise a log.
-const SAMPLE_BYTES: u64 = 16 << 10;
+/// A page ends once its samples have this much.
+const SAMPLE_BYTES: u64 = 4 << 20;
+/// A sample repeats this much of the one before, so that the keys that identify a record are together in one.
+const SAMPLE_OVERLAP: u64 = 16 << 10;
 
 /// A release, run, logged model or endpoint's log topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,7 +73,7 @@ pub struct UnreadProduct {
     pub len: u64,
     /// Their extents.
     pub extents: Vec<Extent>,
-    /// The bytes are the oldest records of a topic without a document. It is a product only if an endpoint wrote them.
+    /// The bytes are some records of a topic without a document. It is a product only if an endpoint wrote them.
     pub is_sample: bool,
 }
 
@@ -162,6 +170,22 @@ impl Judge<'_> {
 
     fn search_products(&self, cursor: &Bytes) -> Result<Page, Fail> {
         self.require_governor()?;
+        let Some(rest) = cursor.strip_prefix(FIND_EARLIER_LOGS) else { return self.search_from(cursor, None) };
+
+        match rest.split_first_chunk::<8>() {
+            Some((offset, key)) => self.search_from(&Bytes::copy_from_slice(key), Some(u64::from_be_bytes(*offset))),
+            None => self.search_from(&Bytes::new(), Some(0)),
+        }
+    }
+
+    /// With an `offset` it returns samples too, and goes on from there in the segment at `cursor`.
+    fn search_from(&self, cursor: &Bytes, offset: Option<u64>) -> Result<Page, Fail> {
+        let cursor_at = |key: &Bytes, at: u64| {
+            if offset.is_none() || key.is_empty() {
+                return key.clone();
+            }
+            Bytes::from([FIND_EARLIER_LOGS, at.to_be_bytes().as_slice(), &key[..]].concat())
+        };
         let ranges = [
             keys::all_dirents(self.volume),
             keys::past_dirents(self.volume),
@@ -186,14 +210,32 @@ impl Judge<'_> {
                 return Ok(ControlFlow::Break(()));
             }
             entries += 1;
-            documents.extend(Document::parse(key, value, is_past).map_err(|err| records::damaged(key, &err))?);
+            let document = Document::parse(key, value, is_past).map_err(|err| records::damaged(key, &err))?;
+            documents.extend(document.filter(|each| offset.is_some() || !is_segment(each.name.as_bytes())));
             Ok(ControlFlow::Continue(()))
         })?;
 
         let mut found = Vec::new();
-        for document in documents {
+        let mut sampled = 0;
+        for mut document in documents {
+            let key = document.key.clone();
+            let start = offset.filter(|_| key == *cursor).unwrap_or(0);
+            document.key = cursor_at(&key, start);
+            if sampled >= SAMPLE_BYTES {
+                return Ok((found, document.key));
+            }
+
             if let Some(original) = document.copy_of {
                 found.extend(self.restored_copy(document, original)?);
+                continue;
+            }
+            if is_segment(document.name.as_bytes()) {
+                let Some((sample, rest)) = self.sample(document, start)? else { continue };
+                sampled += sample.len;
+                found.push(sample);
+                if let Some(rest) = rest {
+                    return Ok((found, cursor_at(&key, rest)));
+                }
                 continue;
             }
 
@@ -207,7 +249,7 @@ impl Judge<'_> {
             }
             found.extend(self.product(epoch, document)?);
         }
-        Ok((found, next))
+        Ok((found, cursor_at(&next, 0)))
     }
 
     fn first_snapshot(&self, document: &Document) -> Result<Option<Epoch>, Fail> {
@@ -245,41 +287,76 @@ impl Judge<'_> {
         Ok(product)
     }
 
-    /// The oldest segment with records in the partition that endpoints write, unless the topic has a document.
-    fn segment_to_sample(&self, layers: &dyn View, topic: Ino) -> Result<Option<Ino>, Fail> {
-        if records::dirent(layers, self.volume, topic, &Name::parse(SERVED)?)?.is_some() {
+    /// The last snapshot that has a removed entry.
+    fn last_snapshot(&self, document: &Document, death: Epoch) -> Result<Option<Epoch>, Fail> {
+        let Some(mut last) = self.first_snapshot(document)? else { return Ok(None) };
+        while let Some(later) = snapshot::above(self.view, self.volume, last)?.filter(|later| later.epoch.0 < death.0) {
+            last = later.epoch;
+        }
+        Ok(Some(last))
+    }
+
+    /// The topic of a partition, if endpoints write to that partition and the topic has no document.
+    fn topic_to_sample(&self, layers: &dyn View, partition: Ino) -> Result<Option<Birth>, Fail> {
+        let Some(topic) = records::inode_if(layers, self.volume, partition)?.map(|inode| inode.parent) else {
+            return Ok(None);
+        };
+        let entry = |name: &'static [u8]| -> Result<Option<Dirent>, Fail> {
+            Ok(records::dirent(layers, self.volume, topic, &Name::parse(name)?)?)
+        };
+
+        let is_first = matches!(entry(b"0")?, Some(Dirent::Inode { ino, .. }) if ino == partition);
+        if !is_first || entry(TOPIC)?.is_none() || entry(SERVED)?.is_some() {
             return Ok(None);
         }
-        let partition = records::dirent(layers, self.volume, topic, &Name::parse("0")?)?;
-        let Some(Dirent::Inode { ino: partition, .. }) = partition else { return Ok(None) };
+        Ok(Some(Birth { ino: topic, time: records::inode(layers, self.volume, topic)?.btime }))
+    }
 
-        let mut segments = Vec::new();
-        records::scan(layers, keys::dirents(self.volume, partition, None), |key, value| {
-            if key.ends_with(b".log\0")
-                && let Dirent::Inode { ino, kind: Kind::File } = records::born::<Dirent>(key, value)?
-            {
-                segments.push(ino);
-            }
-            Ok(if segments.len() < PAGE_DOCUMENTS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
-        })?;
-
-        for segment in segments {
-            if records::inode(layers, self.volume, segment)?.size > 0 {
-                return Ok(Some(segment));
-            }
+    /// The sample of a segment at `start`, and the start of its next one.
+    fn sample(&self, segment: Document, start: u64) -> Result<Option<(UnreadProduct, Option<u64>)>, Fail> {
+        let mut epoch = None;
+        if let Some(death) = segment.death {
+            // A segment only grows.
+            let Some(last) = self.last_snapshot(&segment, death)? else { return Ok(None) };
+            epoch = Some(last);
         }
-        Ok(None)
+
+        let layers = seen(self.view, self.volume, epoch)?;
+        let Some(topic) = self.topic_to_sample(&layers, segment.dir)? else { return Ok(None) };
+        let file = records::inode(&layers, self.volume, segment.file)?;
+        if start >= file.size {
+            return Ok(None);
+        }
+
+        let end = file.size.min(start.saturating_add(SAMPLE_BYTES));
+        let mut extents = self.extents_in(&layers, segment.file, &file, start..end)?;
+        let base = extents.first().map_or(start, |first| first.offset.min(start));
+        for extent in &mut extents {
+            extent.offset -= base;
+        }
+
+        let path = path_of(self.view, self.volume, &self.place(epoch, topic.ino)?.target)?;
+        let product = self.describe_product(epoch, topic, segment.file, path)?;
+        let space = records::head(self.view, self.volume)?.space;
+        let sample = UnreadProduct { product, cursor: segment.key, space, len: end - base, extents, is_sample: true };
+        Ok(Some((sample, (end < file.size).then_some(end.saturating_sub(SAMPLE_OVERLAP)))))
+    }
+
+    fn extents_in(&self, layers: &dyn View, ino: Ino, file: &Inode, bytes: Range<u64>) -> Result<Vec<Extent>, Fail> {
+        let mut extents = Vec::new();
+        records::extents(layers, self.volume, ino, file.generation, bytes.start, |extent| {
+            if extent.offset >= bytes.end {
+                return ControlFlow::Break(());
+            }
+            extents.push(extent);
+            ControlFlow::Continue(())
+        })?;
+        Ok(extents)
     }
 
     /// `None` for another file that has a document's name.
-    fn product(&self, epoch: Option<Epoch>, mut document: Document) -> Result<Option<UnreadProduct>, Fail> {
+    fn product(&self, epoch: Option<Epoch>, document: Document) -> Result<Option<UnreadProduct>, Fail> {
         let layers = seen(self.view, self.volume, epoch)?;
-        let is_sample = document.name.as_bytes() == TOPIC;
-        if is_sample {
-            let Some(segment) = self.segment_to_sample(&layers, document.dir)? else { return Ok(None) };
-            document.file = segment;
-        }
-
         let place = self.place(epoch, document.dir)?;
         let path = path_of(self.view, self.volume, &place.target)?;
         let (parent, name) = path.rsplit_once('/').unwrap_or_default();
@@ -287,7 +364,7 @@ impl Judge<'_> {
         let is_product = if document.name.as_bytes() == MANIFEST {
             let ledger = place.chain.get(if is_staged { 2 } else { 1 });
             ledger.is_some_and(|(_, ledger)| ledger.flags().has(Flags::LEDGER))
-        } else if is_sample || document.name.as_bytes() == SERVED {
+        } else if document.name.as_bytes() == SERVED {
             true
         } else {
             may_be_tracked(name)
@@ -300,23 +377,15 @@ impl Judge<'_> {
         let product = self.describe_product(epoch, dir, document.file, path)?;
 
         let file = records::inode(&layers, self.volume, document.file)?;
-        let len = file.size.min(if is_sample { SAMPLE_BYTES } else { MAX_READ_BYTES });
+        let len = file.size.min(MAX_READ_BYTES);
         // A publisher writes its manifest before any data.
         if len == 0 && is_staged {
             return Ok(None);
         }
 
-        let mut extents = Vec::new();
-        records::extents(&layers, self.volume, document.file, file.generation, 0, |extent| {
-            if extent.offset >= len {
-                return ControlFlow::Break(());
-            }
-            extents.push(extent);
-            ControlFlow::Continue(())
-        })?;
-
+        let extents = self.extents_in(&layers, document.file, &file, 0..len)?;
         let space = records::head(self.view, self.volume)?.space;
-        Ok(Some(UnreadProduct { product, cursor: document.key, space, len, extents, is_sample }))
+        Ok(Some(UnreadProduct { product, cursor: document.key, space, len, extents, is_sample: false }))
     }
 
     /// A tenant's governor also searches the volumes that all tenants share.
@@ -340,7 +409,11 @@ pub(super) fn may_be_tracked(name: &str) -> bool {
     name.starts_with('#') || id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-/// The directory entry of a document, or the mark of a restored copy, which is then both `dir` and `file`.
+fn is_segment(name: &[u8]) -> bool {
+    name.strip_suffix(b".log").is_some_and(|offset| offset.len() == 20 && offset.iter().all(u8::is_ascii_digit))
+}
+
+/// The directory entry of a document or segment, or the mark of a restored copy, which is then both `dir` and `file`.
 struct Document {
     key: Bytes,
     dir: Ino,
@@ -359,7 +432,8 @@ impl Document {
         let (dir, rest) = keys::ino_and_rest(current)?;
         let name = keys::name_rest(rest)?;
         let copy_of = if keys::is_xattr(current) { original_of(name) } else { None };
-        let is_wanted = copy_of.is_some() || keys::is_dirent(current) && DOCUMENTS.contains(&name);
+        let is_wanted =
+            copy_of.is_some() || keys::is_dirent(current) && (DOCUMENTS.contains(&name) || is_segment(name));
         if !is_wanted || codec::is_gone(value) {
             return Ok(None);
         }
