@@ -5,8 +5,8 @@
 //! [evidence](crate::evidence) is used, and without that the command fails. A backup of Weft 0.2.1 has left none, and is
 //! only reported.
 //!
-//! A successor that forked before the backup was made may be a test restore, and lacks keys that were never revoked.
-//! If it would change anything, the user must choose: see [`OtherClusters`].
+//! A successor that has not fenced the cluster may be a test, and one that forked before the backup was made lacks keys
+//! that were never revoked. If either would change anything, the user must choose: see [`OtherClusters`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -90,7 +90,7 @@ struct Later {
     /// The cluster state, and the spaces whose restrictions it has.
     spaces: BTreeSet<SpaceId>,
     has_evidence: bool,
-    /// The name of its cluster, if that forked before the amended backup and the user has not chosen.
+    /// The name of its cluster, if that may be a test or has forked earlier, and the user has not chosen.
     undecided: Option<String>,
 }
 
@@ -132,7 +132,8 @@ impl Amender {
             if is_fork {
                 forks.insert(cluster.site.0);
             }
-            let needs_choice = is_fork && wanted.other_clusters == OtherClusters::Descendants;
+            let may_be_test = is_other && !manifest.has_replaced(site.0, wanted.manifest);
+            let needs_choice = (is_fork || may_be_test) && wanted.other_clusters == OtherClusters::Descendants;
 
             let mut spaces = BTreeSet::from([Part::Cluster.space()]);
             if cluster.level >= FeatureLevel::REFERENCES {
@@ -249,8 +250,8 @@ impl Amender {
         }
 
         Err(Error::Invalid(format!(
-            "the later backup {} would erase data or take access away, but its cluster, {cluster}, was copied from \
-             {} before backup {} was made. If that cluster was a test, add `--other-clusters ignore`. If it has taken \
+            "the later backup {} would erase data or take access away, but its cluster, {cluster}, is a copy of \
+             {} that may not continue backup {}. If that cluster was a test, add `--other-clusters ignore`. If it has taken \
              over, add `--other-clusters apply`, which also drops the keys and grants that it lacks",
             later.id, self.backup.cluster.name, self.backup.id
         )))

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, TryStreamExt};
 use weft_client::Client;
-use weft_core::ids::{ChunkId, GroupId, Ino, SpaceId};
+use weft_core::ids::{ChunkId, GroupId, Ino, SiteId, SpaceId};
 use weft_core::image::handover::Lineage;
 use weft_core::image::{self, END, ImageAsk, Part, Record, START};
 use weft_core::site::ROOT_VOLUME;
@@ -196,6 +196,7 @@ struct Written {
     /// What it added to the repository.
     added: u64,
     lineage: Option<Lineage>,
+    fences: Vec<(SiteId, u64)>,
     last_backup: Option<Timestamp>,
     /// The records that amend older backups.
     amending: Vec<Record>,
@@ -265,24 +266,36 @@ impl Job<'_> {
 
             let amending = amending(space, &draft.records);
             let lineage = Lineage::find(&draft.records);
+            let fences = image::handover::find_fences(&draft.records);
             let last_backup = image::import::find_last_backup(&draft.records);
             let bytes = size_of(&draft.records);
             self.transfer.expect(bytes);
             let (page, added) = self.repository.write_page(draft, &self.stored, self.transfer).await?;
             self.transfer.advance(bytes);
-            Ok::<_, Error>(Written { page, chunks, bytes: bytes + chunk_bytes, added, lineage, last_backup, amending })
+            Ok::<_, Error>(Written {
+                page,
+                chunks,
+                bytes: bytes + chunk_bytes,
+                added,
+                lineage,
+                fences,
+                last_backup,
+                amending,
+            })
         };
         let mut written = std::pin::pin!(drafts.map_ok(write).try_buffered(PAGES_AT_ONCE));
 
         let mut pages = Vec::new();
         let mut missing = Missing { group, space, chunks: Vec::new() };
-        while let Some(Written { page, chunks, bytes, added, lineage, last_backup, amending }) =
+        while let Some(Written { page, chunks, bytes, added, lineage, fences, last_backup, amending }) =
             written.try_next().await?
         {
             if let Some(lineage) = lineage {
                 manifest.term = lineage.term;
                 manifest.predecessors = lineage.predecessors.iter().map(|site| site.0).collect();
             }
+
+            manifest.fences.extend(fences.into_iter().map(|(site, term)| (site.0, term)));
 
             if let Some(began) = last_backup {
                 // Until a successor has made a backup, its last one is that which it has inherited.

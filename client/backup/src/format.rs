@@ -107,12 +107,22 @@ pub(crate) struct Manifest {
     /// time. Absent if it is unknown.
     #[prost(uint64, optional, tag = "15")]
     pub(crate) fork_ns: Option<u64>,
+    /// The sites that the cluster or a predecessor has fenced, each with the term that began then.
+    #[prost(btree_map = "uint32, uint64", tag = "16")]
+    pub(crate) fences: BTreeMap<u32, u64>,
 }
 
 impl Manifest {
     /// Whether its cluster descends from `site`, but from a state before that site's backup `other`.
     pub(crate) fn forked_before(&self, site: u32, other: &Manifest) -> bool {
         self.predecessors.contains(&site) && self.fork_ns.is_some_and(|fork_ns| fork_ns < other.time_ns)
+    }
+
+    /// Whether its cluster has certainly replaced the `site` that made `other`. Only a fence shows that: a restore or
+    /// a failover without one may be a test.
+    pub(crate) fn has_replaced(&self, site: u32, other: &Manifest) -> bool {
+        let began_with_fence = self.fences.values().any(|term| *term == self.term);
+        began_with_fence && self.fences.get(&site).is_some_and(|term| *term > other.term)
     }
 }
 

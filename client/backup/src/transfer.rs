@@ -23,11 +23,11 @@ pub trait Progress: Send + Sync {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OtherClusters {
-    /// They apply if the successor descends from the backup that is read, or from a later state. If it forked earlier
-    /// and would change something, the command fails.
+    /// They apply if the successor has fenced the cluster, and descends from the backup that is read or a later state.
+    /// If another would change something, the command fails. So does `latest`, if it may be a test's backup.
     #[default]
     Descendants,
-    /// They all apply.
+    /// They all apply, and a successor's backup can be `latest`.
     Apply,
     /// None applies, as is right for a test restore.
     Ignore,

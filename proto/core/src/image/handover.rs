@@ -360,6 +360,13 @@ pub fn fenced_sites(view: &dyn View) -> Result<Vec<SiteId>, ViewError> {
     Ok(sites)
 }
 
+/// The fences among these records of an image: each fenced site, and the term that began then.
+pub fn find_fences(records: &[super::Record]) -> Vec<(SiteId, u64)> {
+    let fences = keys::site_table(&keys::site_fenced(SiteId(0)));
+    let found = records.iter().filter(|(key, _)| fences.contains(key));
+    found.filter_map(|(_, value)| codec::decode(value).ok()).collect()
+}
+
 /// Whether two sites both accept writes, although one has taken over from the other, or both from one site. A
 /// successor that has handed over to a third site stands for that one.
 pub fn are_rivals((site, claim): (SiteId, &Claim), (other, theirs): (SiteId, &Claim)) -> bool {

@@ -71,7 +71,8 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
     there.run(&format!("weft key revoke {kept}; weft policy attach risk /w; weft backup create $REPO"));
     let third = cluster.start_beside();
     let last = with_repository(third.shell(), cluster.directory());
-    let restore = format!("weft backup restore $REPO {older}");
+    last.fails(&format!("weft backup restore $REPO {older}"), "--other-clusters apply");
+    let restore = format!("weft backup restore $REPO {older} --other-clusters apply");
 
     // It forked before the newer backup, and may have been a test.
     last.fails(&format!("weft backup restore $REPO {newer}"), "--other-clusters ignore");
