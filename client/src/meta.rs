@@ -49,6 +49,7 @@ fn next(refusal: &Refusal, ambiguous: &mut bool) -> Next {
             Next::Elsewhere
         }
         _ if refusal.reason() == Reason::RecordsLost => Next::Refused,
+        _ if refusal.reason() == Reason::Unreturned => Next::Later(Duration::ZERO),
         Refusal::Unknown { .. } | Refusal::DiskFailed { .. } if !refusal.is_offline() => {
             *ambiguous = true;
             Next::Elsewhere
@@ -56,6 +57,15 @@ fn next(refusal: &Refusal, ambiguous: &mut bool) -> Next {
         Refusal::Busy { retry_after_ms } => Next::Later(Duration::from_millis(u64::from(*retry_after_ms))),
         Refusal::WindowFull { .. } | Refusal::CutPending { .. } => Next::Later(Duration::ZERO),
         _ => Next::Refused,
+    }
+}
+
+/// Why a leader that works has put a request off; `None` for any other error.
+fn busy_cause(refusal: &Refusal) -> Option<&str> {
+    match refusal {
+        Refusal::Busy { .. } => Some(STAYED_BUSY),
+        Refusal::Unknown { why } if refusal.reason() == Reason::Unreturned => Some(why.as_str()),
+        _ => None,
     }
 }
 
@@ -74,6 +84,7 @@ impl Shared {
         let mut tried = BTreeSet::new();
         let mut ambiguous = false;
         let mut hops = 0;
+        let mut was_busy = false;
         let mut last = format!("no replica of group {group} is known");
 
         loop {
@@ -114,10 +125,10 @@ impl Shared {
             };
 
             // An attempt at the deadline is too short to show that a busy leader has failed.
-            if matches!(refusal, Refusal::Busy { .. }) {
-                last = STAYED_BUSY.into();
-            } else if last != STAYED_BUSY || !retry.left().is_zero() {
-                last = refusal.to_string();
+            let cause = busy_cause(&refusal);
+            if cause.is_some() || !was_busy || !retry.left().is_zero() {
+                was_busy = cause.is_some();
+                last = cause.map_or_else(|| refusal.to_string(), String::from);
             }
 
             match next(&refusal, &mut ambiguous) {

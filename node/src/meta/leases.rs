@@ -206,6 +206,19 @@ impl LeaseTable {
         recalled.filter(|(_, since)| now >= **since + RECALL_PATIENCE).map(|(dir, _)| *dir).collect()
     }
 
+    /// The recalls in a volume that are older than a long poll, each with its time.
+    pub(super) fn unanswered(&self, volume: VolumeId, now: Instant) -> Vec<(Instant, SessionKey, Ino)> {
+        let mut found = Vec::new();
+        for (key, holder) in &self.holders {
+            for (at, since) in &holder.recalled {
+                if at.0 == volume && now >= *since + POLL_TIMEOUT {
+                    found.push((*since, *key, at.1));
+                }
+            }
+        }
+        found
+    }
+
     /// Whether a session's lease is recalled.
     pub(crate) fn is_recalled(&self, key: SessionKey, dir: InodeKey) -> bool {
         self.holders.get(&key).is_some_and(|holder| holder.recalled.contains_key(&dir))

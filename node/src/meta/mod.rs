@@ -48,6 +48,7 @@ mod sessions;
 mod snapshots;
 mod spool;
 pub(crate) mod upload;
+mod waiter;
 mod verify;
 pub(crate) mod watches;
 mod write_back;

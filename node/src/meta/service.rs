@@ -42,6 +42,7 @@ use super::leases::{LeaseTable, POLL_TIMEOUT, PendingRecalls};
 use super::orphans;
 use super::session_admin::Identity;
 use super::sessions::{InodeKey, SessionKey};
+use super::waiter::Waiter;
 use super::write_back::{admit_held, with_denied};
 use crate::cancel::shield;
 use crate::governance::{self, Enforcer};
@@ -817,13 +818,21 @@ pub(super) fn answer<T>(result: Result<T, Refusal>) -> Result<Response<T>, Statu
 #[tonic::async_trait]
 impl Meta for MetaService {
     async fn apply(&self, request: Request<pb::ApplyRequest>) -> Result<Response<pb::ApplyReply>, Status> {
+        let wire = request.get_ref();
+        let waiter = Waiter::new(wire.envelope.as_ref(), wire.group, wire.volume);
+
         let this = self.clone();
         let work = |who, wire| shield(async move { this.change(who, wire).await });
-        answer(admitted(request, |wire| &mut wire.envelope, work).await)
+        let result = admitted(request, |wire| &mut wire.envelope, work).await;
+        answer(result.map_err(|refusal| waiter.explain(&self.groups, refusal)))
     }
 
     async fn query(&self, request: Request<pb::QueryRequest>) -> Result<Response<pb::QueryReply>, Status> {
-        answer(admitted(request, |wire| &mut wire.envelope, |who, wire| self.ask(who, wire)).await)
+        let wire = request.get_ref();
+        let waiter = Waiter::new(wire.envelope.as_ref(), wire.group, wire.volume);
+
+        let result = admitted(request, |wire| &mut wire.envelope, |who, wire| self.ask(who, wire)).await;
+        answer(result.map_err(|refusal| waiter.explain(&self.groups, refusal)))
     }
 
     async fn open_session(
@@ -852,9 +861,13 @@ impl Meta for MetaService {
     }
 
     async fn limit(&self, request: Request<pb::LimitRequest>) -> Result<Response<pb::LimitReply>, Status> {
+        let wire = request.get_ref();
+        let waiter = Waiter::new(wire.envelope.as_ref(), wire.group, wire.volume);
+
         let this = self.clone();
         let work = |who, wire| shield(async move { this.set_quota(who, wire).await });
-        answer(admitted(request, |wire| &mut wire.envelope, work).await)
+        let result = admitted(request, |wire| &mut wire.envelope, work).await;
+        answer(result.map_err(|refusal| waiter.explain(&self.groups, refusal)))
     }
 
     async fn guard(&self, request: Request<pb::GuardRequest>) -> Result<Response<pb::GovernReply>, Status> {

@@ -26,6 +26,7 @@ use weft_proto::pb;
 use super::clients::{SPACE, TestClient, VOLUME, attach, name_of};
 use super::cluster::{Cluster, TIMEOUT, eventually, quick};
 use crate::meta::Group;
+use crate::meta::waiter::Waiter;
 
 /// A single-node cluster with one volume.
 async fn alone() -> (Cluster, Arc<Group>) {
@@ -123,8 +124,17 @@ async fn a_finished_recall_does_not_apply_to_later_leases() {
     let wanted = group.recall_dir(VOLUME, dirs[0], Requester::READER, deadline).await;
     assert!(matches!(wanted, Err(Refusal::Busy { .. })), "{wanted:?}");
     assert!(Instant::now() < deadline, "the reply must reach a client that still waits");
+
+    // Waiters are told the holder, until it returns the lease.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let waiter = Waiter::new(Some(&Envelope::default().to_wire()), group.id().0, VOLUME.0);
+    let busy = Refusal::Busy { retry_after_ms: 1 };
+    let told = waiter.explain(cluster.groups(0), busy.clone()).to_string();
+    assert!(told.contains(&format!("weft session end {}-{SPACE}", holder.client)), "{told}");
+
     let given_up = holder.apply(Op::Held { items: Vec::new(), give_up: dirs.into() }).await;
     assert_eq!(given_up, Ok(Outcome::Held { refused: Vec::new() }));
+    assert_eq!(waiter.explain(cluster.groups(0), busy.clone()), busy);
     assert_eq!(holder.apply(share(&dirs)).await, shared(&dirs, 0));
     assert_eq!(holder.recalls(false).await, Ok(Vec::new()));
 }

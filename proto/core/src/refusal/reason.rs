@@ -80,6 +80,8 @@ reasons! {
     SourceNotReady => Invalid { why: "source not ready: " },
     /// EINVAL: a wait has ended, because its work cannot finish until an operator acts. The work is not cancelled.
     Stalled => Invalid { why: "stalled: " },
+    /// EIO: a live client has not returned a recalled lease or lock. The request was not applied, and is retried.
+    Unreturned => Unknown { why: "unanswered recall: " },
 }
 
 /// The texts that releases send for a reason without its opening words. Each `{}` stands for a value.
