@@ -30,6 +30,7 @@ mod file;
 mod open;
 mod resolve;
 mod restore;
+mod streams;
 mod walk;
 
 use std::ffi::OsString;

@@ -117,15 +117,24 @@ impl Source {
         SetAttr { mode: Some(self.mode), ..self.times() }
     }
 
-    /// Every entry below a directory: depth first, in name order, each directory before its contents.
+    /// Every entry below a directory: depth first, in name order, each directory before its contents. It leaves
+    /// out the locks and the consumer groups of topics, if they are closed to this user.
     pub(super) fn walk(&self, fs: &Fs) -> BoxStream<'static, Result<Source>> {
         if !self.is_in_cluster() {
             return walk_local(&self.path);
         }
 
-        let entries = fs.walk(&self.path).and_then(|entry| async move {
-            let resolved = entry.locate().await?;
-            Ok(Source::from_resolved(entry.path().into(), resolved))
+        let (fs, top) = (fs.clone(), self.path.clone());
+        let entries = fs.walk(&top).filter(move |entry| {
+            std::future::ready(!entry.as_ref().is_err_and(|error| error.denies_consumer_groups() && error.path != top))
+        });
+        let entries = entries.try_filter_map(move |entry| {
+            let fs = fs.clone();
+            async move {
+                let resolved = entry.locate().await?;
+                let is_left_out = Box::pin(fs.is_closed_partition_lock(entry.path(), &resolved.found)).await;
+                Ok((!is_left_out).then(|| Source::from_resolved(entry.path().into(), resolved)))
+            }
         });
         entries.map_err(Error::from).boxed()
     }

@@ -96,6 +96,10 @@ def test_only_the_readers_of_a_topic_see_its_groups(home: Path, name: str) -> No
         assert (closed["lag"], shared["lag"]) == (2, 2)
         assert weft_json(*eve, "stream", "groups", *streams) == [shared]
 
+    weft("stream", "delete", "closed", *streams, "--yes")
+    weft(*eve, "get", "-r", f"/{name}", home / name)
+    assert list((home / name).glob("open/0/*.log")) and not list((home / name).glob(".@kafka/groups/*"))
+
     weft("share", f"/{name}", "--with", "u:eve")
     with pytest.raises(subprocess.CalledProcessError):
         weft(*eve, "cat", f"{groups}/closed.json")

@@ -3,15 +3,16 @@
 //! A listing that would be incomplete fails, since a client takes a key that is not listed for deleted.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use http::StatusCode;
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
-use weft_client::{Attr, Dirent, Kind, Name, Refusal};
+use weft_client::{Attr, Dirent, Kind, Name};
 
 use crate::bucket::Bucket;
-use crate::error::{OrS3, custom};
+use crate::error::{OrS3, custom, leaves_volume};
 use crate::key::{Key, UPLOADS};
 use crate::prefix::has_files;
 
@@ -149,7 +150,8 @@ pub(crate) async fn list<T: Send + Sync>(tree: &impl Tree<Info = T>, query: &Que
         let Some((key, node)) = next.take() else {
             let Some(cursor) = stack.last_mut() else { break };
             let read = cursor.next(tree, (query.limit + 1 - items.len()).max(MIN_PAGE)).await;
-            next = if cursor.dir == top { read? } else { require_readable(&cursor.dir, read)?.flatten() };
+            let is_required = cursor.dir == top && !is_bookkeeping(top);
+            next = if is_required { read? } else { require_readable(&cursor.dir, read)?.flatten() };
             if let Some(path) = cursor.misnamed.drain(..).find(|path| path.starts_with(query.prefix)) {
                 return Err(not_utf8(&path));
             }
@@ -222,9 +224,14 @@ fn require_readable<T>(dir: &str, read: S3Result<T>) -> S3Result<Option<T>> {
     Ok(read)
 }
 
-/// Fails unless an unreadable directory is one of Weft's own, which hold no user's objects.
+/// Whether a directory is one of Weft's own, which hold no user's objects.
+fn is_bookkeeping(dir: &str) -> bool {
+    dir.split('/').any(|name| name.starts_with(".weft-") || BOOKKEEPING.contains(&name))
+}
+
+/// Fails unless a listing is complete without an unreadable directory.
 fn check_skippable(dir: &str) -> S3Result<()> {
-    if dir.split('/').any(|name| name.starts_with(".weft-") || BOOKKEEPING.contains(&name)) {
+    if is_bookkeeping(dir) {
         return Ok(());
     }
 
@@ -285,6 +292,7 @@ impl Tree for Bucket {
             let node = match attr.kind {
                 _ if name == UPLOADS || Some(name.as_bytes()) <= after => None,
                 Kind::Symlink => self.lookup(&format!("{dir}{name}"), false).await?,
+                Kind::File if name == "lock" => self.lookup(&format!("{dir}{name}"), false).await?,
                 // The entries of `.snapshot` have no size.
                 _ if resolved.volume.is_snapshot_dir() => self.lookup(&format!("{dir}{name}/"), true).await?,
                 _ => node(attr),
@@ -304,6 +312,11 @@ impl Tree for Bucket {
             attr => attr.found()?,
         };
         let Some(attr) = attr else { return Ok(None) };
+        // Listing it would fail every copy of the topic.
+        if Box::pin(self.fs.is_closed_partition_lock(Path::new(path), &attr)).await {
+            return Ok(None);
+        }
+
         Ok(match attr.kind {
             Kind::Directory if follow => {
                 Some(Node::Directory { empty: false, has_files: has_files(&attr), info: attr })
@@ -322,10 +335,6 @@ impl Tree for Bucket {
     async fn is_object(&self, dir: &str, info: &Attr) -> S3Result<bool> {
         Ok(dir != ".snapshot/" && unless_denied(Bucket::is_object(self, dir, info).await)? == Some(true))
     }
-}
-
-fn leaves_volume(error: &weft_client::fs::Error) -> bool {
-    matches!(error.cause.refusal(), Some(Refusal::CrossVolume))
 }
 
 fn node(attr: Attr) -> Option<Node<Attr>> {

@@ -83,6 +83,15 @@ def test_a_user_has_the_same_rights_as_on_a_mount(ada, gateway, s3, bucket, moun
     (groups / "g.json").touch()
     (mounted / "streams/f").touch()
     assert keys(user, bucket, Prefix="streams/") == ["streams/f"]
+    assert keys(user, bucket, Prefix="streams/.@kafka/groups/", Delimiter="/") == []
+
+    (mounted / "topic/0").mkdir(parents=True)
+    (mounted / "topic/0/lock").touch(0o600)
+    assert keys(user, bucket, Prefix="topic/0/l") == ["topic/0/lock"]
+    (mounted / "topic/topic.json").touch()
+    assert keys(user, bucket, Prefix="topic/0/l") == []
+    assert "topic/0/lock" not in keys(user, bucket, Prefix="topic/")
+    assert "topic/0/lock" in keys(s3, bucket, Prefix="topic/")
 
     (mounted / "streams/dangling").symlink_to("nothing")
     (mounted / "streams/link").symlink_to("../700-600-/f")
