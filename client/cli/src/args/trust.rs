@@ -266,7 +266,7 @@ pub(crate) struct StandbyArgs {
     /// Wait until this cluster has all that the source has now
     #[arg(long)]
     pub(crate) wait: bool,
-    /// Discard what this cluster has and the source lacks: after the source went back in time, or fenced this cluster
+    /// Discard the changes of files and shares that the source lacks: after it went back in time, or fenced this cluster
     #[arg(long)]
     pub(crate) accept_loss: bool,
     /// Give up a standby or a restore that has no complete copy yet, or a switchover that has not finished

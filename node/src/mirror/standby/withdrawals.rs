@@ -5,8 +5,9 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use weft_core::ids::{GroupId, SpaceId};
+use weft_core::image::revivals::Attachment;
 use weft_core::image::withdrawals::Withdrawal;
-use weft_core::image::{Description, END, ImageAsk, ImageReply, Part, START, revivals, unreplicated};
+use weft_core::image::{Description, END, ImageAsk, ImageReply, Part, Record, START, revivals, unreplicated};
 use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
 use weft_proto::image::{Export, ImageCalls};
@@ -85,14 +86,14 @@ async fn check_access(system: &Group, source: &Source, export: &Export<'_, Sourc
 
     let mut revived = Vec::new();
     for revival in system.read(|view| revivals::find(view, &theirs)).await? {
-        if let Some((key, value)) = &revival.event {
-            let after = Bytes::from([&key[..], &[0_u8][..]].concat());
-            if read_table(export, key.clone()..after).await?.get(key) == Some(value) {
-                continue;
-            }
+        if let Some(event) = &revival.event
+            && has_event(export, event).await?
+        {
+            continue;
         }
         revived.push(revival.what);
     }
+    revived.extend(Box::pin(missing_attachments(system, export)).await?);
 
     let count = revived.len();
     if count == 0 {
@@ -108,10 +109,59 @@ async fn check_access(system: &Group, source: &Source, export: &Export<'_, Sourc
     Err(Refusal::Invalid { why })
 }
 
-async fn read_table(export: &Export<'_, Source>, mut left: Range<Bytes>) -> Result<BTreeMap<Bytes, Bytes>, Refusal> {
+/// The attachments of policies that the source lacks, and has never known of.
+async fn missing_attachments(system: &Group, export: &Export<'_, Source>) -> Result<Vec<String>, Refusal> {
+    let attachments = system.read(revivals::attachments).await?;
+    let cluster = &export.survey().cluster;
+
+    let mut missing = Vec::new();
+    for (group, part) in Part::of_volumes(&cluster.volumes) {
+        let space = part.space();
+        let mut expected = Vec::new();
+        for volume in &cluster.volumes {
+            if volume.space == space && !volume.deleting {
+                expected.extend(attachments.iter().filter(|each| each.volume == volume.id).map(|each| (volume, each)));
+            }
+        }
+        if expected.is_empty() {
+            continue;
+        }
+
+        let theirs = read_part(export, group, &part, only(Attachment::key(space))).await?;
+        for (volume, attachment) in expected {
+            let is_kept =
+                attachment.is_in(&theirs, space).map_err(|error| Refusal::Invalid { why: error.to_string() })?;
+            if !is_kept && !has_event(export, &attachment.event).await? {
+                let Attachment { policy, path, .. } = attachment;
+                missing.push(format!("rights under policy {policy} (attach it to /{path} in volume {})", volume.name));
+            }
+        }
+    }
+    Ok(missing)
+}
+
+async fn has_event(export: &Export<'_, Source>, (key, value): &Record) -> Result<bool, Refusal> {
+    Ok(read_table(export, only(key.clone())).await?.get(key) == Some(value))
+}
+
+fn only(key: Bytes) -> Range<Bytes> {
+    let after = Bytes::from([&key[..], &[0_u8][..]].concat());
+    key..after
+}
+
+async fn read_table(export: &Export<'_, Source>, table: Range<Bytes>) -> Result<BTreeMap<Bytes, Bytes>, Refusal> {
+    read_part(export, GroupId::SYSTEM, &Part::Cluster, table).await
+}
+
+async fn read_part(
+    export: &Export<'_, Source>,
+    group: GroupId,
+    part: &Part,
+    mut left: Range<Bytes>,
+) -> Result<BTreeMap<Bytes, Bytes>, Refusal> {
     let mut records = BTreeMap::new();
     while left.start < left.end {
-        let page = export.read(GroupId::SYSTEM, &Part::Cluster, &left.start, &left.end).await?;
+        let page = export.read(group, part, &left.start, &left.end).await?;
         records.extend(page.records);
         left.start = page.end;
     }

@@ -321,7 +321,7 @@ pub(super) fn narrowed(
     kept.chain(added).cloned().collect()
 }
 
-fn is_tightened(earlier: &Policy, later: &Policy) -> bool {
+pub(super) fn is_tightened(earlier: &Policy, later: &Policy) -> bool {
     let keeps_rights = later.read.includes(&earlier.read)
         && later.write.includes(&earlier.write)
         && later.approvers.includes(&earlier.approvers);

@@ -102,8 +102,8 @@ impl Import {
                  for. Afterwards, `weft site standby --from SUCCESSOR --accept-loss` discards its own changes",
             )),
             (Phase::Fenced, _) => Err(invalid(
-                "this cluster was fenced, and may have changes that its successor lacks: `weft backup create` saves \
-                 them, and `weft site standby --from SUCCESSOR --accept-loss` discards them",
+                "this cluster was fenced, and may have changes that its successor lacks, also of shares and modes: \
+                 `weft backup create` saves them, and `weft site standby --from SUCCESSOR --accept-loss` discards them",
             )),
             _ if is_same && known.is_standby() && !known.ends => Ok(known.asked(now)),
             (Phase::Receiving, None) => Ok(Import { groups: known.groups, ..fresh }),

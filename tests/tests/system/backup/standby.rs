@@ -72,6 +72,7 @@ fn audits_and_erasures_account_for_a_standby() {
     let there = away.shell();
     here.run("weft volume create v; echo 1 >f; weft dataset publish f /v/d; weft user add bob --uids '*' --out bob");
     here.run("weft volume create purged; weft dataset publish f /purged/d");
+    here.run("weft volume create closed; weft policy create risk --read r:admin --write r:admin");
     let key = here.json("weft key create --json")["access_key"].as_str().unwrap().to_string();
     follow(&away, &home, "home");
 
@@ -82,11 +83,11 @@ fn audits_and_erasures_account_for_a_standby() {
 
     assert!(there.run("weft site failover home 2>&1").contains("repeat the erasures"));
     here.run("weft dataset erase /v/d@1 --reason request; weft user revoke bob");
-    here.run(&format!("weft key revoke {key}"));
+    here.run(&format!("weft key revoke {key}; weft policy attach risk /closed"));
     here.run(
         "weft dataset erase /purged/d@1 --reason request; weft volume delete purged --yes --now --discard-releases",
     );
-    wait_for("the purge", || here.json("weft volume list --json").as_array().map(Vec::len) == Some(2));
+    wait_for("the purge", || here.json("weft volume list --json").as_array().map(Vec::len) == Some(3));
     there.run("weft cat /v/d/1/f; weft site failover home --fence");
     there.run(
         "weft snapshot create purged@s; weft dataset retire /purged/d@1; weft dataset delete /purged/d
@@ -98,6 +99,8 @@ fn audits_and_erasures_account_for_a_standby() {
     there.run("weft dataset erase /purged/.snapshot/s/d@1 --reason request");
     here.fails("weft site standby --from standby --wait", &format!("the revocation of key {key}"));
     there.run(&format!("weft key revoke {key}"));
+    here.fails("weft site standby --from standby --wait", "policy risk (attach it to / in volume closed)");
+    there.run("weft policy attach risk /closed");
     here.run("weft site standby --from standby --wait");
     for shell in [&here, &there] {
         shell.fails("weft cat /v/d/1/f", "erased");
