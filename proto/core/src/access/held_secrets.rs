@@ -155,8 +155,9 @@ fn held_secrets(view: &dyn View, now: Timestamp, members: &Members) -> Result<Ve
     let makers = audit::secret_makers(view)?;
     let mut found = Vec::new();
     let mut note = |user: &Principal, secret: String, remedy: String| {
+        let names = makers.get(&secret);
         for Member { user: other, .. } in members.values() {
-            if may_hold(other, user, makers.get(&secret)) {
+            if may_hold(other, user, names) {
                 found.push(Held { holder: other.id, user: user.id, remedy: remedy.clone() });
             }
         }
