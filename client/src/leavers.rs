@@ -1,15 +1,16 @@
 //! The access that a person may keep after their user is revoked.
 
 use weft_core::governance::service_users::{manages, may_hold_secret};
+use weft_core::refusal::Refusal;
 use weft_core::site::accounts::is_same_label;
 
 use crate::access_keys::AccessKey;
 use crate::client::Client;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::governance::{Event, Principal};
 use crate::service_users::ServiceUser;
 use crate::sign_in::Account;
-use crate::trust::User;
+use crate::trust::{User, Whoami};
 
 /// The users that a leaver may still be able to act as.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,6 +37,18 @@ pub struct IssuedSecrets {
     /// For each of those, the commands that replace the credential and keep the user's ids.
     pub replacements: Vec<String>,
     /// Whether there may be more, because the trail could not be read back to the administrator's creation.
+    pub is_incomplete: bool,
+}
+
+/// What [`Client::revoke_issued`] has revoked.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RevokedSecrets {
+    /// The ids of the access keys.
+    pub keys: Vec<String>,
+    /// The names of the users.
+    pub users: Vec<String>,
+    /// As in [`IssuedSecrets`].
     pub is_incomplete: bool,
 }
 
@@ -151,6 +164,9 @@ impl RemainingAccess {
             warnings.push(format!("{name} may also sign in as {others}, with another issuer: if so, revoke those too"));
         }
         warnings.extend(self.issued.warnings(name));
+        if !self.issued.keys.is_empty() || !self.issued.credentials.is_empty() {
+            warnings.push(format!("`weft user revoke {name} --issued` revokes those keys and users in one step"));
+        }
         warnings
     }
 }
@@ -173,6 +189,73 @@ impl Client {
 
             let unknown = IssuedSecrets { is_incomplete: true, ..IssuedSecrets::default() };
             found.issued = Box::pin(self.issued_secrets(admin, &others)).await.unwrap_or(unknown);
+        }
+        Ok(found)
+    }
+
+    /// Revokes the keys that the revoked user `name` made for others, the users whose credentials they made or hold, and
+    /// what those users made in turn. It spares the caller's user, which [`Client::remaining_access`] goes on naming.
+    ///
+    /// # Errors
+    /// The caller is not an administrator, or the audit trail cannot be read. Repeating the call finishes it.
+    pub async fn revoke_issued(&self, name: &str) -> Result<RevokedSecrets> {
+        let Whoami::User(caller) = self.whoami().await? else { return Ok(RevokedSecrets::default()) };
+
+        // A user that is being revoked can make further secrets meanwhile, so each round looks at all of them again.
+        let mut revoked = RevokedSecrets::default();
+        let mut leavers = vec![name.to_string()];
+        loop {
+            let found = Box::pin(self.issued_by_any(&mut leavers, &caller)).await?;
+            if found.keys.is_empty() && found.users.is_empty() {
+                return Ok(RevokedSecrets { is_incomplete: found.is_incomplete, ..revoked });
+            }
+
+            for id in found.keys {
+                match self.revoke_access_key(&id).await {
+                    // It has gone with the key that made it.
+                    Err(Error::Refused(Refusal::NoEntry)) => {}
+                    result => drop(result?),
+                }
+                revoked.keys.push(id);
+            }
+
+            // The first ones lead to the others, so they go last in case this is interrupted.
+            for user in found.users.into_iter().rev() {
+                self.revoke_user(&user).await?;
+                revoked.users.push(user);
+            }
+        }
+    }
+
+    /// The live secrets that `leavers` may know. The users that these stand for are added to `leavers`.
+    async fn issued_by_any(&self, leavers: &mut Vec<String>, caller: &Principal) -> Result<RevokedSecrets> {
+        let users = self.users_with_accounts().await?;
+        let services = self.service_users().await?;
+        let mut others = Vec::new();
+        for (user, _) in &users {
+            if !user.revoked && !user.principal.is_service() {
+                others.push(&user.principal);
+            }
+        }
+
+        let mut found = RevokedSecrets::default();
+        let mut next = 0;
+        while let Some(name) = leavers.get(next).cloned() {
+            next += 1;
+            let Some((leaver, _)) = users.iter().rfind(|(user, _)| user.principal.name == name) else { continue };
+            let issued = Box::pin(self.issued_secrets(&leaver.principal, &others)).await?;
+            found.is_incomplete |= issued.is_incomplete;
+            found.keys.extend(issued.keys.into_iter().map(|key| key.id));
+
+            for user in [issued.credentials, find(&users, &services, &name).held_secrets].concat() {
+                if user == caller.name || found.users.contains(&user) {
+                    continue;
+                }
+                if !leavers.contains(&user) {
+                    leavers.push(user.clone());
+                }
+                found.users.push(user);
+            }
         }
         Ok(found)
     }

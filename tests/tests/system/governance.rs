@@ -368,6 +368,10 @@ fn the_trail_has_administrative_acts_and_counts_every_file() {
     sam.run("weft user add etl --out etl; weft key create --user etl");
     let said = admin.run("weft user revoke sam 2>&1");
     assert!(said.contains("a key of user etl") && said.contains("credentials of the users etl"), "{said}");
+    let revoked = admin.json("weft user revoke sam --issued --json");
+    assert_eq!(revoked["revoked_users"], json!(["etl"]));
+    assert_eq!(revoked["revoked_keys"].as_array().unwrap().len(), 1);
+
     let records = admin.json("weft audit --json");
     let acts: Vec<_> = each(&records, "user").into_iter().zip(each(&records, "action")).collect();
     let by_admin = ["volume-limited", "user-added", "access-key-created", "user-renewed", "user-revoked"]

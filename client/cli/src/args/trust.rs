@@ -152,6 +152,9 @@ with the role arn:aws:iam::000000000000:role/trainer.")]
     Revoke {
         /// The user name
         name: String,
+        /// Also revoke the keys that it made for others, and the users whose credentials it made. Their jobs stop
+        #[arg(long)]
+        issued: bool,
     },
     /// Let a revoked user of the identity provider sign in again. Old keys and grants stay void
     #[command(after_help = "Example:\n  weft user readmit ada-3f9c")]

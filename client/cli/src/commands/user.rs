@@ -104,7 +104,8 @@ pub(crate) async fn run(to: &ConnectArgs, command: UserCommand, json: bool) -> R
         UserCommand::Unbind(args) => super::bindings::unbind(to, &args, json).await,
         UserCommand::Bindings => super::bindings::list(to, json).await,
         UserCommand::List => list(to, json).await,
-        UserCommand::Revoke { name } => revoke(to, &name, json).await,
+        UserCommand::Revoke { name, issued: false } => revoke(to, &name, json).await,
+        UserCommand::Revoke { name, issued: true } => Box::pin(revoke_with_issued(to, &name, json)).await,
         UserCommand::Readmit { name } => readmit(to, &name, json).await,
         UserCommand::HandOver(args) => Box::pin(super::share::hand_over(to, args, json)).await,
         UserCommand::Whoami => whoami(to, json).await,
@@ -446,6 +447,46 @@ async fn revoke(to: &ConnectArgs, name: &str, json: bool) -> Result<(), Failure>
     )?;
     close(&client).await?;
     check_access_ended(&remaining, name, "revoked")
+}
+
+async fn revoke_with_issued(to: &ConnectArgs, name: &str, json: bool) -> Result<(), Failure> {
+    let client = connect(to).await?;
+    let doing = format!("revoke user {name}");
+    if matches!(client.whoami().await.doing(&doing)?, Whoami::User(caller) if caller.name == name) {
+        return Err(Failure::usage("--issued needs another administrator than the one that is revoked"));
+    }
+    client.revoke_user(name).await.doing(&doing)?;
+
+    let doing = format!("revoke the secrets that {name}, who is now revoked, has made");
+    let revoked = Box::pin(client.revoke_issued(name)).await.doing(&doing)?;
+    let mut remaining = Box::pin(client.remaining_access(name)).await.doing(&doing)?;
+    remaining.issued.is_incomplete |= revoked.is_incomplete;
+
+    let users = revoked.users.join(", ");
+    let keys = revoked.keys.join(", ");
+    output::done(
+        json,
+        json!({
+            "name": name,
+            "revoked": true,
+            "service_users": remaining.service_users,
+            "other_users": remaining.other_users,
+            "revoked_users": revoked.users,
+            "revoked_keys": revoked.keys,
+        }),
+        format!("revoked user {name}; further users: {}; keys: {}", none(&users), none(&keys)),
+    )?;
+    close(&client).await?;
+
+    let issued = std::mem::take(&mut remaining.issued);
+    for warning in [remaining.warnings(name), issued.warnings(name)].concat() {
+        output::warning(&Failure::new(warning));
+    }
+    if !issued.credentials.is_empty() {
+        let why = format!("{name} made your own credential: let another administrator repeat this");
+        return Err(Failure::new(why).partial());
+    }
+    Ok(())
 }
 
 async fn readmit(to: &ConnectArgs, name: &str, json: bool) -> Result<(), Failure> {
