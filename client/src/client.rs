@@ -327,13 +327,16 @@ impl Client {
         Ok(())
     }
 
-    /// Removes the junction `/NAME` if it leads to `slot`, and returns where it was.
+    /// Removes the junction `/NAME` if it leads to `slot` and no tombstone is missing, and returns where it was.
     async fn detach_volume(&self, name: &str, slot: SlotRef, is_guarded: bool) -> Result<Option<(Volume, Name)>> {
         let Ok(entry) = Name::parse(name.as_bytes().to_vec()) else { return Ok(None) };
         let root = self.volume(site::ROOT_VOLUME).await?;
         match root.lookup(&Cred::root(), Ino::ROOT, entry.clone()).await {
             Ok(Found::Junction(leads)) if leads == slot => {
-                Box::pin(root.update_tombstone(&entry, is_guarded)).await?;
+                if !Box::pin(root.update_tombstone(&entry, is_guarded)).await? {
+                    return Ok(None);
+                }
+
                 root.remove_junction(&Cred::root(), Ino::ROOT, entry.clone()).await?;
                 Ok(Some((root, entry)))
             }

@@ -215,12 +215,17 @@ impl Volume {
     }
 
     /// Records whether the volume that is being deleted from `/NAME` is guarded. `self` is the root volume.
-    pub(crate) async fn update_tombstone(&self, name: &Name, is_guarded: bool) -> Result<()> {
+    ///
+    /// Returns whether the junction may be removed. Without a tombstone it must stay, to refuse writes to the path.
+    pub(crate) async fn update_tombstone(&self, name: &Name, is_guarded: bool) -> Result<bool> {
         let root = Cred::root();
         let tombstone = tombstone(name)?;
         let exists = self.tombstone_version(&root, tombstone.clone()).await?.is_some();
         if !is_guarded {
-            return if exists { self.remove_tombstone(tombstone).await } else { Ok(()) };
+            if exists {
+                self.remove_tombstone(tombstone).await?;
+            }
+            return Ok(true);
         }
 
         if !exists {
@@ -229,10 +234,10 @@ impl Volume {
         let version = Bytes::from(self.client.cluster_map().version.to_string());
         match self.set_xattr(&root, Ino::ROOT, tombstone, version, XattrMode::Set).await {
             // Deleting a volume is the remedy for a full disk.
-            Err(Error::Refused(Refusal::NoSpace { .. })) => Ok(()),
-            // An administrator who cannot act as root in `/` has always been able to delete a volume.
-            Err(Error::Refused(Refusal::NotPermitted | Refusal::Denied)) => Ok(()),
-            set => set,
+            Err(Error::Refused(Refusal::NoSpace { .. })) => Ok(false),
+            // An older node lets a tenant's root remove its junctions, but not write tombstones.
+            Err(Error::Refused(Refusal::NotPermitted)) if self.client.effective_cred(&root)?.uid == 0 => Ok(false),
+            set => set.map(|()| true),
         }
     }
 
