@@ -3,7 +3,10 @@
 //! The guard knows only the rights to read and to write. The finer actions need feature level 12, because older nodes
 //! would store them in the ring of changes.
 
+use std::collections::BTreeMap;
+
 use weft_core::access::guard::{Judge, Note, ReadFacts, Removals, Target, path_of};
+use weft_core::access::{Acl, READ, WRITE, Who};
 use weft_core::entry::Cred;
 use weft_core::governance::audit::{MAX_BATCH, action};
 use weft_core::governance::{Right, service_account};
@@ -254,10 +257,40 @@ impl Request<'_> {
         match note.action {
             action::DENIED if note.policies.is_empty() => format!("{right}, by file permissions"),
             action::DENIED | action::WOULD_DENY => format!("{right}, by policy {}", note.policies),
+            action::SHARE => note.policies.clone(),
             _ if note.policies.is_empty() => format!("in a release{role}"),
             _ => format!("under policy {}{role}", note.policies),
         }
     }
+}
+
+/// The note of a changed share. The change stands in for its policies, so that each one has its own paths listed.
+pub(super) fn share_note(op: &Op) -> Option<Note> {
+    let Op::SwapAcl { ino, is_default: false, old, new, .. } = op else { return None };
+    let old = Acl::parse(old)?;
+    let new = Acl::parse(new)?;
+
+    let mut named =
+        BTreeMap::from([(Who::OwningGroup, "the owning group".to_string()), (Who::Others, "others".into())]);
+    named.extend(old.users().chain(new.users()).map(|uid| (Who::User(uid), format!("uid {uid}"))));
+    named.extend(old.groups().chain(new.groups()).map(|gid| (Who::Group(gid), format!("gid {gid}"))));
+
+    let mut changes = Vec::new();
+    for (who, name) in named.into_iter().filter(|(who, _)| old.effective(*who) != new.effective(*who)) {
+        let access = match new.effective(who).unwrap_or(0) {
+            0 => "nothing",
+            rights if rights & WRITE != 0 => "write",
+            rights if rights & READ != 0 => "read",
+            _ => "passage",
+        };
+        changes.push(format!("{name}: {access}"));
+    }
+    if changes.is_empty() {
+        return None;
+    }
+
+    let target = Target { epoch: None, ino: *ino, name: None };
+    Some(Note { target, right: Right::Write, action: action::SHARE, policies: changes.join(", ") })
 }
 
 /// Tells a deletion from a write.

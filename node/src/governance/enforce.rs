@@ -27,7 +27,7 @@ use weft_core::view::{View, ViewError};
 use weft_proto::pb;
 use weft_proto::trust::Who;
 
-use super::accesses::{CopySource, classify_held, classify_op};
+use super::accesses::{CopySource, classify_held, classify_op, share_note};
 use super::contents::Hashes;
 use super::report::Reporter;
 use super::snapshot_caches::SnapshotCaches;
@@ -315,7 +315,9 @@ impl Request<'_> {
         match allowed {
             Ok(prerequisite) => {
                 self.prepare(group, prerequisite).await?;
-                Ok((self.note_copy_source(group, op, notes), None))
+                let mut notes = self.note_copy_source(group, op, notes);
+                notes.extend(share_note(op));
+                Ok((notes, None))
             }
             Err(refusal) => Ok((notes, Some(Err(refusal)))),
         }

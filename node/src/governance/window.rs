@@ -74,7 +74,7 @@ impl Window {
     }
 
     /// Keeps a listed event as the pattern of its count. Returns whether its request waits until it is durable: a
-    /// deletion does, as do the first write, and the first read in each directory.
+    /// deletion does, as do the first write or share, and the first read in each directory.
     pub(super) fn listed(&mut self, access: &Access, event: &Event) -> bool {
         let seen = self.streams.entry(access.stream.clone()).or_default();
         let tally = seen.tallies.entry(access.directory).or_default();
@@ -83,7 +83,7 @@ impl Window {
 
         match event.action.as_str() {
             action::DELETE => true,
-            action::WRITE => is_first,
+            action::WRITE | action::SHARE => is_first,
             _ => is_first && access.directory.is_some(),
         }
     }

@@ -89,6 +89,7 @@ async fn a_group_shares_a_model_and_takes_over_from_a_leaver() {
     let handed = admin.json("WEFT_CREDENTIAL=boss weft user hand-over ada --to eve --json");
     assert_eq!(handed["paths"], json!([model, "loose:/notes"]));
     assert!(admin.run("weft audit --json").contains("from user ada to user eve"));
+    assert!(admin.run("weft audit | grep ' share '").contains("gid "));
     assert_eq!(admin.json("weft user hand-over ada --to eve --json")["changed"], 0);
     eve.read("/v/all/m/1/f").await.unwrap();
     publish(&eve).await;

@@ -43,7 +43,7 @@ const MAX_EVENTS_PER_MS: u64 = 1000;
 const SKEW_MS: i64 = MAX_SKEW_S * 1000;
 const FURTHER: &str = " further paths: ";
 
-/// The actions of the ring of accesses. All others are changes.
+/// The actions that nodes record by themselves. Unless noted, they are in the ring of accesses; all others are changes.
 pub mod action {
     /// The contents of a governed or released file were read. Below feature level 12, also [`OPEN`] and [`INSPECT`].
     pub const READ: &str = "read";
@@ -63,6 +63,8 @@ pub mod action {
     pub const SEARCH: &str = "search";
     /// A node was killed or lost, and its unsent records with it. Needs feature level 12.
     pub const GAP: &str = "audit-gap";
+    /// A share of a file or directory was added, changed or removed. It is coalesced, but in the ring of changes.
+    pub const SHARE: &str = "share";
     /// A node could not keep some records. It is in the ring of changes.
     pub const DROPPED: &str = "audit-dropped";
 }
