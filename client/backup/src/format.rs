@@ -268,3 +268,37 @@ pub(crate) struct Inventory {
     #[prost(btree_map = "string, fixed64", tag = "1")]
     pub(crate) sums: BTreeMap<String, u64>,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_manifest_of_the_fixtures_keeps_its_meaning() {
+        let digits = include_str!("../fixtures/manifest.hex").trim_end();
+        let byte = |at: usize| u8::from_str_radix(&digits[at..at + 2], 16).unwrap();
+        let stored: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();
+        let manifest = Manifest {
+            time_ns: 1,
+            cluster: Bytes::from_static(b"cluster"),
+            bytes: 4,
+            added_bytes: 5,
+            sequence: 6,
+            earlier: vec!["earlier".into()],
+            is_time_doubted: true,
+            term: 9,
+            predecessors: vec![10],
+            roster: 11,
+            skip: 12,
+            has_evidence: true,
+            unread_chunks: 14,
+            // Zero differs from an unknown fork point.
+            fork_ns: Some(0),
+            fences: BTreeMap::from([(16, 17)]),
+            ..Manifest::default()
+        };
+
+        assert_eq!(manifest.encode_to_vec(), stored);
+        assert_eq!(Manifest::decode(stored.as_slice()).unwrap(), manifest);
+    }
+}

@@ -400,6 +400,23 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn the_optional_keys_of_the_fixtures_keep_their_meaning() {
+        let stored = include_str!("../../fixtures/weft-release-optional.json");
+        let provenance = Provenance {
+            external_inputs: vec!["s3://bucket/key".into()],
+            lock_file: Some("uv.lock".into()),
+            python: Some("3.13".into()),
+            installs_members: true,
+            labels: BTreeMap::from([("team".into(), "risk".into())]),
+            ..Provenance::default()
+        };
+
+        let Manifest { info, files } = Manifest::decode(stored.as_bytes()).unwrap();
+        assert_eq!(String::from_utf8(encode(&info, &provenance, &files)).unwrap(), stored);
+        assert_eq!(decode_description(stored.as_bytes()), Ok(provenance));
+    }
+
+    #[test]
     fn the_description_is_read_without_the_files_whatever_the_message() {
         let mut manifest = manifest(vec![file("a", "00"), file("b", "01")]);
         manifest.info.message = FILES.into();

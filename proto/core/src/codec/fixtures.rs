@@ -27,7 +27,7 @@ use crate::access::guard::{
     ComparedFile, CopySearch, DirLookup, ErasedPage, FoundVersion, Junction, Junctions, LiftAsk, Product, RunCopies,
     SourceCopies, Tombstone, VersionPath, VersionTrace,
 };
-use crate::access::principal::Principal;
+use crate::access::principal::{FEDERATED, Principal};
 use crate::access::{Acl, Who};
 use crate::entry::{Caller, Command, Cred, Entry};
 use crate::governance::Governing;
@@ -42,6 +42,7 @@ use crate::governance::proposals::{AliasMove, Proposal};
 use crate::governance::protection::{Protection, ProtectionUpdate};
 use crate::governance::requests::{AccessRequest, RequestState};
 use crate::governance::reserved_gids::ReservedGids;
+use crate::governance::service_users::holder_entry;
 use crate::governance::{
     Change, Counters, Expr, GovernAnswer, GovernAsk, Grant, Inspection, Membership, Policy, PolicyUpdate, Rules,
     SmallDirectory, Tenant, TenantUpdate, VolumeAsk,
@@ -273,6 +274,10 @@ fn keys() -> Vec<(&'static str, Bytes)> {
     all.push(("versioned_record", encode_born(epoch, &Dirent::Inode { ino, kind: Kind::File })));
     all.push(("tombstone", encode_gone(epoch)));
     all.push(("capability", Bytes::copy_from_slice(&capability.encode())));
+
+    let local = Principal { id: user, name: "ada".into(), ..Principal::default() };
+    let federated = Principal { name: "bob-1f2e".into(), roles: vec![FEDERATED.into()], ..local.clone() };
+    all.push(("secret_holders", encode(&vec![holder_entry(&local), holder_entry(&federated)])));
     all
 }
 

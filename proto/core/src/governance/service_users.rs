@@ -156,7 +156,7 @@ fn holders(view: &dyn View, id: PrincipalId) -> Result<Vec<String>, ViewError> {
 
 /// `NAME ID`, because a newcomer may get a leaver's name. A person who signs in has only `NAME`: a sign-in may replace
 /// their user, but never gives a name to another person.
-fn holder_entry(user: &Principal) -> String {
+pub(crate) fn holder_entry(user: &Principal) -> String {
     if user.is_federated() { user.name.clone() } else { format!("{} {}", user.name, user.id.0) }
 }
 
