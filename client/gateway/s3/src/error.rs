@@ -37,17 +37,10 @@ impl<T> OrS3<T> for fs::Result<T> {
 }
 
 pub(crate) fn is_missing(refusal: &Refusal) -> bool {
-    use Refusal::{CrossVolume, NoEntry, NoInode, NoSlot, NoSnapshot, NoVolume, NotDirectory, TooDeep};
+    use Refusal::{NoEntry, NoInode, NoSlot, NoSnapshot, NoVolume, NotDirectory, TooDeep};
     matches!(
         refusal,
-        NoEntry
-            | NoInode { .. }
-            | NotDirectory { .. }
-            | NoSnapshot { .. }
-            | NoSlot { .. }
-            | NoVolume { .. }
-            | CrossVolume
-            | TooDeep
+        NoEntry | NoInode { .. } | NotDirectory { .. } | NoSnapshot { .. } | NoSlot { .. } | NoVolume { .. } | TooDeep
     )
 }
 
@@ -61,6 +54,16 @@ pub(crate) fn custom(status: StatusCode, code: &'static str, message: String) ->
 pub(crate) fn path_conflict() -> S3Error {
     let why = "keys are paths: a key cannot be both an object and a prefix of other keys, or lead into another volume";
     custom(StatusCode::CONFLICT, "PathConflict", why.into())
+}
+
+/// The key may exist there, so it is never reported as missing or deleted.
+fn in_other_volume() -> S3Error {
+    let why = "the key leads into a nested volume: attach that volume as a bucket of its own";
+    custom(StatusCode::CONFLICT, "PathConflict", why.into())
+}
+
+pub(crate) fn leaves_volume(error: &fs::Error) -> bool {
+    matches!(error.cause.refusal(), Some(Refusal::CrossVolume))
 }
 
 pub(crate) fn contended() -> S3Error {
@@ -87,11 +90,10 @@ fn convert(error: Error) -> S3Error {
         _ if error.reason() == Reason::Replaced => S3ErrorCode::ServiceUnavailable,
         Some(Refusal::Denied | Refusal::NotPermitted | Refusal::NotTrusted { .. }) => S3ErrorCode::AccessDenied,
         Some(Refusal::Sealed | Refusal::ReadOnly | Refusal::Mirrored) => S3ErrorCode::AccessDenied,
-        Some(
-            Refusal::IsDirectory { .. } | Refusal::NotDirectory { .. } | Refusal::CrossVolume | Refusal::InUse { .. },
-        ) => {
+        Some(Refusal::IsDirectory { .. } | Refusal::NotDirectory { .. } | Refusal::InUse { .. }) => {
             return path_conflict();
         }
+        Some(Refusal::CrossVolume) => return in_other_volume(),
         Some(Refusal::QuotaExceeded) => return over_quota(error.to_string()),
         Some(Refusal::NoSpace { .. }) => {
             return custom(StatusCode::INSUFFICIENT_STORAGE, "InsufficientStorage", error.to_string());

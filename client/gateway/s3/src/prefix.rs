@@ -191,7 +191,7 @@ impl Bucket {
             let entries = if dir.found.size > 0 { self.fs.read_dir(path).await.found()? } else { None };
             if let Some(mut entries) = entries {
                 while let Some(entry) = entries.try_next().await.found()?.flatten() {
-                    if !self.clear(&format!("{path}/{}", entry.name())).await? {
+                    if entry.is_junction() || !self.clear(&format!("{path}/{}", entry.name())).await? {
                         break;
                     }
                 }

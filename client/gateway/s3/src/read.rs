@@ -9,11 +9,11 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use s3s::dto::{ETag, ETagCondition, StreamingBlob, Timestamp};
 use s3s::{Body, S3Result, s3_error};
-use weft_client::{Attr, Baseline, Caller, Download, Error, File, Kind};
+use weft_client::{Attr, Baseline, Caller, Download, Error, File, Kind, Resolved};
 
 use crate::bucket::Bucket;
 use crate::checksum::{Algorithm, Checksums};
-use crate::error::OrS3;
+use crate::error::{OrS3, leaves_volume};
 use crate::key::Key;
 use crate::metadata::{self, Metadata, etag_of};
 
@@ -51,7 +51,7 @@ pub(crate) fn check_version(version: Option<&str>) -> S3Result<()> {
 impl Bucket {
     pub(crate) async fn open_object(&self, key: &Key) -> S3Result<Object> {
         let cred = self.fs.cred();
-        while let Some(resolved) = self.fs.locate(&key.path).await.found()? {
+        while let Some(resolved) = self.locate_object(key).await? {
             let volume = resolved.volume;
             let attr = resolved.found;
             match attr.kind {
@@ -71,6 +71,20 @@ impl Bucket {
             }
         }
         Err(s3_error!(NoSuchKey))
+    }
+
+    async fn locate_object(&self, key: &Key) -> S3Result<Option<Resolved>> {
+        let located = self.fs.locate(&key.path).await;
+
+        // A junction is a directory, so its name without a `/` is no object.
+        if located.as_ref().is_err_and(leaves_volume)
+            && !key.is_directory
+            && self.fs.locate(key.parent()).await.is_ok()
+            && self.fs.symlink_metadata(&key.path).await.is_err_and(|error| leaves_volume(&error))
+        {
+            return Ok(None);
+        }
+        located.found()
     }
 
     /// Fixes the state of the bytes that `range` selects for a size. It must precede their reading, and any use of the ETag.

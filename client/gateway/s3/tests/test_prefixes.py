@@ -63,7 +63,7 @@ def test_a_name_that_is_not_utf8_fails_only_the_listings_that_would_lack_it(s3, 
     misnamed.unlink()
 
 
-def test_a_nested_volume_fails_the_listings_that_would_enter_it(s3, bucket):
+def test_a_nested_volume_fails_the_requests_that_would_enter_it(s3, bucket):
     s3.put_object(Bucket=bucket, Key="a/good")
     subprocess.run(["weft", "volume", "create", f"{bucket}-in", "--at", f"/{bucket}/a/in"], check=True)
 
@@ -71,6 +71,12 @@ def test_a_nested_volume_fails_the_listings_that_would_enter_it(s3, bucket):
         with pytest.raises(s3.exceptions.ClientError, match="OtherVolume.*a/in/"):
             keys(s3, bucket, **query)
     assert prefixes(s3, bucket, "a/") == ["a/in/"] and keys(s3, bucket, Prefix="a/g") == ["a/good"]
+
+    for call in (s3.get_object, s3.head_object, s3.delete_object, s3.get_object_tagging, s3.put_object):
+        assert status(call, Bucket=bucket, Key="a/in/f") == 409
+    with pytest.raises(s3.exceptions.ClientError, match="nested volume"):
+        s3.copy_object(Bucket=bucket, Key="copy", CopySource=f"{bucket}/a/in/f")
+    assert status(s3.head_object, Bucket=bucket, Key="a/in") == 404
 
 
 def test_a_tree_with_markers_is_deleted_in_one_request(s3, bucket, mounted):
