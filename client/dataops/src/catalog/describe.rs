@@ -13,7 +13,7 @@ use super::{Entry, card, formats, text};
 use crate::error::{Result, optional};
 use crate::iceberg::Summary;
 use crate::path::{self, join};
-use crate::release::Ledger;
+use crate::release::{Ledger, Tags};
 
 /// How much is read of a README or a CSV file.
 const START_BYTES: usize = 256 << 10;
@@ -48,7 +48,10 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
             let mut versions = ledger.versions().await?;
             versions.retain(|version| *version <= newest);
             let latest = OptionFuture::from(versions.last().map(|last| ledger.details(*last, Vec::new())));
-            let latest = latest.await.transpose()?.map(|details| details.annotated());
+            let details = latest.await.transpose()?;
+            entry.tags = details.as_ref().map(|details| Tags::of(details).in_force()).unwrap_or_default();
+
+            let latest = details.map(|details| details.release);
             dir = latest.as_ref().map(|latest| latest.directory());
 
             entry.kind = ledger.kind.to_string();
@@ -56,7 +59,6 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
             if let Some(info) = latest.map(|latest| latest.info) {
                 entry.size = info.size;
                 entry.description = info.message;
-                entry.tags = info.tags;
                 entry.owner = info.publisher.name;
             }
         } else {

@@ -70,6 +70,11 @@ impl Tags {
         self.labels.retain(|key, value| stays(key) && text(key, value) != name);
     }
 
+    /// The listed tags, without the values that have been replaced.
+    pub(crate) fn in_force(&self) -> Vec<String> {
+        self.listed.iter().filter(|tag| self.current.contains(tag)).cloned().collect()
+    }
+
     /// The labels that a copy needs beside the listed tags. Those about a publication or an import stay behind.
     pub(super) fn labels_of_copy(&self) -> BTreeMap<String, String> {
         let is_replaced = |key: &str| self.listed.iter().any(|tag| has_key(tag, key) && !self.current.contains(tag));
@@ -106,6 +111,7 @@ mod tests {
         tags.add(&["ok", "env=prod", "lang=en", "lang=fr"].map(String::from));
         tags.set("ok", "true");
         tags.set("env", "dev");
+        assert_eq!(tags.in_force(), ["ok", "lang=en", "lang=fr", "env=dev"]);
 
         assert_eq!(tags.listed, ["ok", "env=prod", "lang=en", "lang=fr", "env=dev"]);
         assert_eq!(tags.current, ["ok", "lang=en", "lang=fr", "ok=true", "env=dev"]);

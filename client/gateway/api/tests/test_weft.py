@@ -192,6 +192,7 @@ def test_a_tag_is_the_same_in_both_tools(client, name, source):
         assert [tags[key] for key in ("approved", "env", "team", "team=risk")] == ["true", "dev", "risk", ""]
     for tag, count in ("approved", 2), ("env=dev", 2), ("env=prod", 0):
         assert len(json.loads(weft("model", "list", f"/models/{name}", "--tag", tag, "--json"))) == count
+        assert (f"/models/{name}" in weft("catalog", "search", "--tag", tag)) == (count > 0)
 
     copy = client.copy_model_version(f"models:/{name}/1", f"{name}-copy")
     assert [copy.tags[key] for key in ("env", "team")] == ["dev", "risk"]
