@@ -54,7 +54,8 @@ async fn find(fs: &Fs, path: &str, is_young: bool, cache: &RevisionCache) -> sup
     }
     if let Some(namespace) = path.strip_suffix(&format!("/{NAMES_DIR}/{PROPERTIES}")) {
         let levels: Vec<String> = components(namespace).filter_map(unescape).collect();
-        return Ok(!Box::pin(bucket.tables(&levels)).await?.is_empty());
+        let namespace = bucket.namespace(&levels).await?;
+        return Ok(!Box::pin(bucket.candidates(&namespace)).await?.is_empty());
     }
 
     let mut dir = bucket.root.clone();

@@ -7,8 +7,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use weft_client::fs::Fs;
 use weft_client::{Attr, Expect, Kind};
-use weft_core::access::guard::tables::TableSearch;
 pub(crate) use weft_core::access::guard::tables::{ENTRY_SUFFIX, NAMES_DIR, entry_of};
+use weft_core::access::guard::tables::{TableLink, TableSearch};
 
 use super::error::{Error, Result, invalid};
 use super::files::Files;
@@ -73,6 +73,13 @@ pub struct PropertyChanges {
 pub(super) struct Namespace {
     pub(super) dir: Dir,
     names: Dir,
+}
+
+/// A name that may be a table's.
+pub(super) struct Candidate {
+    name: String,
+    /// The caller may not read the pointer that would tell.
+    is_denied: bool,
 }
 
 /// A table that has a name.
@@ -187,20 +194,54 @@ impl Warehouse {
             return Ok(names.iter().map(|name| TableName::new(namespace, name)).collect());
         }
 
-        let found = &self.namespace(namespace).await?;
+        let found = self.namespace(namespace).await?;
+        let mut candidates = Box::pin(self.candidates(&found)).await?;
+        if candidates.iter().any(|each| each.is_denied) {
+            let stale = Box::pin(self.stale_names(&found)).await?;
+            candidates.retain(|each| !each.is_denied || !stale.contains(&each.name));
+        }
+        Ok(candidates.iter().map(|each| TableName::new(namespace, &each.name)).collect())
+    }
+
+    /// The names in a namespace, except those that the caller can see to be left over.
+    pub(super) async fn candidates(&self, found: &Namespace) -> Result<Vec<Candidate>> {
         let entries = found.names.entries_of_kind(Kind::File).await?;
         let names: Vec<String> =
             entries.iter().filter_map(|(entry, _)| unescape(entry.strip_suffix(ENTRY_SUFFIX)?)).collect();
 
         let check = |name: String| async move {
-            let exists = match self.find_in(found, &name).await {
+            let table = self.find_in(found, &name).await;
+            let is_denied = matches!(&table, Err(Error::Other(error)) if error.is_denied());
+            let may_exist = match table {
                 Err(Error::Other(error)) if !error.is_transient() => true,
                 table => table?.is_some(),
             };
-            Ok::<_, Error>(exists.then(|| TableName::new(namespace, &name)))
+            Ok::<_, Error>(may_exist.then_some(Candidate { name, is_denied }))
         };
-        let tables: Vec<Option<TableName>> = stream::iter(names).map(check).buffered(CONCURRENCY).try_collect().await?;
-        Ok(tables.into_iter().flatten().collect())
+        let all: Vec<Option<Candidate>> = stream::iter(names).map(check).buffered(CONCURRENCY).try_collect().await?;
+        Ok(all.into_iter().flatten().collect())
+    }
+
+    /// The names that renamed or dropped tables have left. The cluster reads the pointers that the caller may not.
+    async fn stale_names(&self, namespace: &Namespace) -> Result<BTreeSet<String>> {
+        let names = &namespace.names;
+        if !names.fs.client().is_authenticated() {
+            return Ok(BTreeSet::new());
+        }
+
+        let links = self.links(names, &names.path).await?;
+        let stale = links.iter().filter(|link| !link.is_current);
+        Ok(stale.filter_map(|link| unescape(split(&link.name).1)).collect())
+    }
+
+    /// Asks the cluster where the entries at a path lead. `names` is the directory that holds them.
+    async fn links(&self, names: &Dir, path: &str) -> Result<Vec<TableLink>> {
+        let bucket = self.path_in_volume().await?;
+        let epoch = (!names.volume.is_live()).then(|| names.volume.epoch());
+        let search = TableSearch::new(epoch, &format!("{bucket}{path}"));
+
+        let links = Box::pin(names.fs.client().tables(names.fs.cred(), names.volume.info(), search)).await;
+        Ok(links.at(&names.path)?)
     }
 
     pub(super) async fn namespace(&self, namespace: &[String]) -> Result<Namespace> {
@@ -241,9 +282,8 @@ impl Warehouse {
         let Some(names) = dir.subdirectory(NAMES_DIR).await? else { return Ok(None) };
 
         let bucket = self.path_in_volume().await?;
-        let entry = format!("{bucket}{}/{}", names.path, entry_name(&table.name)?);
-        let search = TableSearch::new((!dir.volume.is_live()).then(|| dir.volume.epoch()), &entry);
-        let links = Box::pin(dir.fs.client().tables(dir.fs.cred(), dir.volume.info(), search)).await.at(&names.path)?;
+        let entry = format!("{}/{}", names.path, entry_name(&table.name)?);
+        let links = self.links(&names, &entry).await?;
         let Some(path) = links.first().and_then(|link| link.directory.strip_prefix(bucket)) else { return Ok(None) };
 
         let namespace = Namespace { dir, names };

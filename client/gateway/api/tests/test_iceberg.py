@@ -237,6 +237,17 @@ def test_a_name_keeps_its_policy_when_its_table_is_replaced(lake, directory, gov
     assert numbers(create(catalog, 3, name="sales.pii", location=location)) == [3]
 
 
+def test_a_denied_user_is_not_shown_the_former_name_of_a_table(lake, tmp_path):
+    _, key = user(lake, tmp_path, 2091)
+    name, catalog = lake.warehouse()
+    create(catalog, name="sales.old")
+    lake.weft("policy", "create", name, "--read", "u:admin", "--write", "u:admin")
+    lake.weft("policy", "attach", name, f"/{name}/sales/old")
+
+    catalog.rename_table("sales.old", "sales.new")
+    assert lake.catalog(name, key).list_tables("sales") == [("sales", "new")]
+
+
 def test_access_is_not_set_on_another_directory_than_the_table_of_that_name(lake, tmp_path):
     colleague, _ = user(lake, tmp_path, 2005)
     name, catalog = lake.warehouse()
