@@ -16,7 +16,8 @@ pub(super) async fn warn_of_clone(client: &Client, clone: &str, origin: &str) {
             "warning: another catalog's Iceberg tables are at {dirs}. A write or a purge through that catalog {danger}: \
              register them with Weft's catalog instead"
         ));
-    } else if !found.is_complete {
+    }
+    if !found.is_complete {
         output::note(format!(
             "not all of the volume was searched for Iceberg tables of other catalogs: a write to such a table {danger}"
         ));
@@ -30,13 +31,27 @@ pub(super) async fn warn_of_clone(client: &Client, clone: &str, origin: &str) {
 
 /// A Delta commit does not name its predecessor, so neither a client nor Weft can tell that it is for another history.
 pub(super) async fn warn_of_swap(client: &Client, volume: &str) {
-    if let Some(dirs) = some(&find(client, volume).await.delta) {
-        output::note(format!(
-            "warning: restart the jobs that use the Delta tables at {dirs}: they would apply changes to the former rows"
-        ));
+    for warning in swap_warnings(&find(client, volume).await) {
+        output::note(warning);
     }
 }
 
+fn swap_warnings(found: &ForeignTables) -> Vec<String> {
+    let danger = "they would apply changes to the former rows";
+    let mut warnings = Vec::new();
+
+    if let Some(dirs) = some(&found.delta) {
+        warnings.push(format!("warning: restart the jobs that use the Delta tables at {dirs}: {danger}"));
+    }
+    if !found.is_complete {
+        warnings.push(format!(
+            "not all of the volume was searched for Delta tables. Restart the jobs that use any: {danger}"
+        ));
+    }
+    warnings
+}
+
+/// A search that fails counts as incomplete.
 async fn find(client: &Client, volume: &str) -> ForeignTables {
     let search = async { ForeignTables::find(&Fs::of_volume(client.clone(), system::cred(), volume).await?).await };
     Box::pin(search).await.unwrap_or_default()
@@ -47,5 +62,22 @@ fn some(dirs: &[String]) -> Option<String> {
         [] => None,
         [only] => Some(format!("{only:?}")),
         [first, rest @ ..] => Some(format!("{first:?} and {} more", rest.len())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_swap_reports_an_incomplete_search() {
+        let mut found = ForeignTables::default();
+        assert!(swap_warnings(&found)[0].starts_with("not all of the volume was searched"));
+
+        found.delta.push("/t".into());
+        assert_eq!(swap_warnings(&found).len(), 2);
+
+        found.is_complete = true;
+        assert_eq!(swap_warnings(&found).len(), 1);
     }
 }
