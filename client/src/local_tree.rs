@@ -72,7 +72,8 @@ mod tests {
     #[test]
     fn a_symlink_is_followed_only_after_a_slash() {
         let dir = tempfile::tempdir().unwrap();
-        let (real, link) = (dir.path().join("real"), dir.path().join("link"));
+        let real = dir.path().join("real");
+        let link = dir.path().join("link");
         assert!(create_directory(&real).unwrap());
         assert!(!create_directory(&real).unwrap());
 

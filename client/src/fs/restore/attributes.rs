@@ -141,7 +141,9 @@ impl Job<'_> {
             let new_entries = list(&self.now, &self.fs.cred, existing).await?;
 
             for (name, new) in new_entries {
-                let (Some(Some(old)), Some(new)) = (old_entries.get(&name), new) else { return Ok(true) };
+                let Some(Some(old)) = old_entries.get(&name) else { return Ok(true) };
+                let Some(new) = new else { return Ok(true) };
+
                 if old.kind == Kind::Directory && new.kind == Kind::Directory {
                     left.push((old.ino, new.ino));
                 } else if (old.kind, old.size, old.mtime) != (new.kind, new.size, new.mtime) {
