@@ -4,6 +4,7 @@
 //! restore can be repeated. The tree is built in place: a policy may govern its path, and no other.
 
 mod attributes;
+mod gates;
 mod marks;
 mod shares;
 mod tables;
@@ -29,6 +30,7 @@ use weft_core::namespace::snapshot::{DIRECTORY, Snapshot};
 use weft_core::namespace::switch::Revision;
 use weft_core::refusal::{Reason, Refusal};
 
+use self::gates::Gate;
 use self::marks::Marks;
 use super::compare::Comparison;
 use super::error::at;
@@ -87,8 +89,8 @@ impl Fs {
     ///
     /// # Errors
     /// No snapshot has the path; another file is at it (EEXIST). Files were erased or are closed to the caller (EACCES),
-    /// or would lose a policy that the caller cannot attach, overwrite a topic or a table's name, or open a table of a
-    /// closed namespace (EINVAL); all others have then been restored.
+    /// or would lose a policy that the caller cannot attach, overwrite a topic or a table's name, or gain readers through
+    /// a recreated directory or outside a closed namespace (EINVAL); all others have then been restored.
     pub async fn restore(&self, path: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
         let path = path.as_ref();
         let (live, names, shown) = self.split_at_volume(path).await?;
@@ -110,6 +112,7 @@ impl Fs {
             root: live.1,
             options,
             is_in_place: target == own_path,
+            gates: Mutex::default(),
             links: Mutex::default(),
             erased: Mutex::default(),
             refused: Mutex::default(),
@@ -284,6 +287,8 @@ struct Job<'a> {
     root: PathBuf,
     options: &'a RestoreOptions,
     is_in_place: bool,
+    /// The directories that have been entered, by their paths in the snapshot.
+    gates: Mutex<BTreeMap<PathBuf, Gate>>,
     /// The copies of files with several names.
     links: Mutex<BTreeMap<Ino, Ino>>,
     /// The files that were left out.
@@ -305,11 +310,19 @@ impl Job<'_> {
         chain: &[Attr],
         made: &mut Vec<(Attr, Ino)>,
     ) -> crate::Result<Option<ResolvedParent>> {
-        let Some((last, above)) = names.split_last() else { return Ok(None) };
         let mut parent = Ino::ROOT;
+        let mut place = PathBuf::from("/");
+        let root = self.now.getattr(&self.fs.cred, parent).await?;
+        self.note_existing(&place, &chain[0], &root);
+
+        let Some((last, above)) = names.split_last() else { return Ok(None) };
         for (name, source) in above.iter().zip(&chain[1..]) {
+            place.push(path_of(name.as_bytes()));
             parent = match self.existing(parent, name).await? {
-                Some(Found::Inode(attr)) if attr.kind == Kind::Directory => attr.ino,
+                Some(Found::Inode(attr)) if attr.kind == Kind::Directory => {
+                    self.note_existing(&place, source, &attr);
+                    attr.ino
+                }
                 Some(_) => return Err(Refusal::NotDirectory { ino: parent }.into()),
                 None if source.flags().has(Flags::LEDGER) => {
                     let why = "it was part of a release that is gone; restore it to another path";
@@ -318,7 +331,10 @@ impl Job<'_> {
                 None => {
                     let marks = Box::pin(self.marks_of(source, Some(name))).await?;
                     let source = Box::pin(self.without_ended_shares(source.clone())).await?;
+                    self.check_readers(&place, &source)?;
+
                     let ino = self.make_directory(&source, parent, name, &marks).await?;
+                    self.note_made(&place, &source);
                     made.push((source, ino));
                     ino
                 }
@@ -492,6 +508,7 @@ impl Job<'_> {
                     return Ok(None);
                 }
                 self.keep_policies(&source, attr.ino).await?;
+                Box::pin(self.enter(&place, &source, attr, &path)).await?;
                 return Ok(Some(Dir { source, place, ino: attr.ino, path, is_new: false, marks }));
             }
             Some(Found::Inode(attr)) if is_reused => {
@@ -522,8 +539,11 @@ impl Job<'_> {
         }
 
         let source = Box::pin(self.without_ended_shares(source)).await?;
+        self.check_readers(&place, &source)?;
+
         if is_dir {
             let ino = self.make_directory(&source, parent, &name, &marks).await?;
+            self.note_made(&place, &source);
             return Ok(Some(Dir { source, place, ino, path, is_new: true, marks: Marks::new() }));
         }
 

@@ -117,6 +117,37 @@ fn overwriting_does_not_open_a_directory_with_newer_entries() {
 }
 
 #[test]
+fn a_file_gains_no_readers_through_a_recreated_directory() {
+    run(async {
+        let fake = Fake::new(934);
+        let fs = Fs::new(fake.client().await, Cred::root());
+        let mode = |mode| SetAttr { mode: Some(mode), ..SetAttr::default() };
+        fs.create_dir_all("/d").await.unwrap();
+        for (path, file_mode) in [("/d/open", 0o644), ("/d/private", 0o600)] {
+            fs.write(path, vec![1]).await.unwrap();
+            fs.set_symlink_metadata(path, mode(file_mode)).await.unwrap();
+        }
+        fs.set_symlink_metadata("/d", mode(0o700)).await.unwrap();
+        let root = fs.locate("/").await.unwrap().volume;
+        root.take_snapshot(fs.cred(), Name::parse("good").unwrap(), &[]).await.unwrap();
+
+        fs.remove_dir_all("/d").await.unwrap();
+        fs.create_dir_all("/d").await.unwrap();
+        fs.set_symlink_metadata("/d", mode(0o755)).await.unwrap();
+        for path in ["/d/open", "/d"] {
+            let error = fs.restore(path, &RestoreOptions::default()).await.unwrap_err();
+            assert!(error.to_string().contains("recreated"), "{error}");
+        }
+        assert!(!fs.try_exists("/d/open").await.unwrap());
+        assert!(fs.try_exists("/d/private").await.unwrap());
+
+        let overwrite = RestoreOptions { overwrite: true, ..RestoreOptions::default() };
+        assert_eq!(fs.restore("/d", &overwrite).await.unwrap().files, 1);
+        assert_eq!(fs.metadata("/d").await.unwrap().mode & 0o777, 0o700);
+    });
+}
+
+#[test]
 fn a_missing_name_is_linked_to_one_that_comes_later_in_the_walk() {
     run(async {
         let fake = Fake::new(933);

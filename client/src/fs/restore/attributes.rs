@@ -170,16 +170,25 @@ async fn list(volume: &Volume, cred: &Cred, dir: Ino) -> Result<BTreeMap<Vec<u8>
 }
 
 /// Whether some user or group may list or search the directory `source`, but not `existing`.
-fn admits_more_readers(source: &Attr, existing: &Attr) -> bool {
-    let mut all = vec![Who::Others, Who::User(source.uid), Who::Group(source.gid), Who::Group(existing.gid)];
-    for acl in source.acl.iter().chain(&existing.acl) {
-        all.extend(acl.users().map(Who::User));
-        all.extend(acl.groups().map(Who::Group));
-    }
+pub(super) fn admits_more_readers(source: &Attr, existing: &Attr) -> bool {
+    let all = principals(&[source, existing]);
     all.into_iter().any(|who| reading_rights(source, who) & !reading_rights(existing, who) != 0)
 }
 
-fn reading_rights(dir: &Attr, who: Who) -> u8 {
+/// All the users and groups that the permissions of some inodes tell apart.
+pub(super) fn principals(inodes: &[&Attr]) -> Vec<Who> {
+    let mut all = vec![Who::Others];
+    for inode in inodes {
+        all.extend([Who::User(inode.uid), Who::Group(inode.gid)]);
+        if let Some(acl) = &inode.acl {
+            all.extend(acl.users().map(Who::User));
+            all.extend(acl.groups().map(Who::Group));
+        }
+    }
+    all
+}
+
+pub(super) fn reading_rights(dir: &Attr, who: Who) -> u8 {
     const LIST_AND_SEARCH: u8 = 0o5;
     let who = match who {
         Who::User(uid) if uid == 0 || uid == dir.uid => return LIST_AND_SEARCH,
