@@ -12,7 +12,7 @@ use crate::format::{BACKUPS, EVIDENCE, Manifest, PAGES};
 use crate::repository::{Backup, READS, Repository};
 use crate::roster::{Roster, Standing};
 use crate::spare::{SPARE_SUFFIX, spare_of};
-use crate::transfer::{OtherClusters, Transfer};
+use crate::transfer::Transfer;
 
 /// A repository's backups, in the order in which they were made.
 pub(crate) struct History(pub(crate) Vec<Made>);
@@ -175,12 +175,11 @@ impl History {
         Ok(())
     }
 
-    /// Fails if `wanted` is `latest` and that may be the backup of a test, unless the user has chosen its cluster.
-    pub(crate) fn check_chosen(&self, wanted: &str, choice: OtherClusters) -> Result<()> {
-        if !is_latest(wanted) || choice == OtherClusters::Apply {
-            return Ok(());
-        }
-        let Some(Made { id, manifest: Ok(latest) }) = self.0.last() else { return Ok(()) };
+    /// What to tell the user if `wanted` is `latest`, and that is of a copy which has not fenced its original.
+    pub(crate) fn note_of_copy(&self, wanted: &str) -> Result<Option<String>> {
+        let Some(Made { id, manifest: Ok(latest) }) = self.0.last().filter(|_| is_latest(wanted)) else {
+            return Ok(None);
+        };
         let cluster = latest.backup(id)?.cluster;
 
         for (other_id, other) in self.latest_first() {
@@ -189,16 +188,15 @@ impl History {
                 latest.predecessors.iter().any(|former| *former == site.0 || other.predecessors.contains(former));
             let is_copy_of_latest = other.term > latest.term && other.predecessors.contains(&cluster.site.0);
             if is_related && !is_copy_of_latest && !latest.has_replaced(site.0, other) {
-                return Err(Error::Invalid(format!(
-                    "the latest backup, {id}, is of cluster {}, a copy that may be only a test. If it has replaced \
-                     cluster {}, add `--other-clusters apply`. If not, give that cluster's backup {other_id}, and add \
-                     `--other-clusters ignore`",
+                return Ok(Some(format!(
+                    "the latest backup, {id}, is of cluster {}, a copy. If that was only a test, give backup \
+                     {other_id} of cluster {} instead",
                     cluster.name,
                     other.backup(other_id)?.cluster.name
                 )));
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// The id that `wanted` is, or is the start of, or the last for `latest`.
@@ -334,20 +332,18 @@ mod tests {
     }
 
     #[test]
-    fn latest_of_a_copy_needs_a_choice_unless_that_has_fenced_the_original() {
+    fn latest_of_a_copy_is_pointed_out_unless_that_has_fenced_the_original() {
         let original = || made("a", 1, 1, &[], &[]);
         let copy = |id: &str, site: u32, predecessors: &[u32], fences: &[(u32, u64)]| {
             let mut copy = made(id, site, 2, &[], predecessors);
             copy.manifest.as_mut().unwrap().fences = fences.iter().copied().collect();
             copy
         };
-        let is_clear = |all: Vec<Made>| History(all).check_chosen("latest", OtherClusters::Descendants).is_ok();
+        let is_clear = |all: Vec<Made>| History(all).note_of_copy("latest").unwrap().is_none();
 
         let history = History(vec![original(), copy("b", 2, &[1], &[])]);
-        assert!(history.check_chosen("latest", OtherClusters::Descendants).is_err());
-        assert!(history.check_chosen("latest", OtherClusters::Ignore).is_err());
-        assert!(history.check_chosen("latest", OtherClusters::Apply).is_ok());
-        assert!(history.check_chosen("b", OtherClusters::Descendants).is_ok());
+        assert!(history.note_of_copy("latest").unwrap().unwrap().contains("give backup a "));
+        assert_eq!(history.note_of_copy("b").unwrap(), None);
 
         assert!(is_clear(vec![original(), copy("b", 2, &[1], &[(1, 1)])]));
         assert!(is_clear(vec![copy("b", 2, &[1], &[]), original()]), "the original goes on");

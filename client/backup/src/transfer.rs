@@ -24,10 +24,10 @@ pub trait Progress: Send + Sync {
 #[non_exhaustive]
 pub enum OtherClusters {
     /// They apply if the successor has fenced the cluster, and descends from the backup that is read or a later state.
-    /// If another would change something, the command fails. So does `latest`, if it may be a test's backup.
+    /// If another would change something, the command fails.
     #[default]
     Descendants,
-    /// They all apply, and a successor's backup can be `latest`.
+    /// They all apply.
     Apply,
     /// None applies, as is right for a test restore.
     Ignore,

@@ -61,9 +61,10 @@ impl Repository {
     pub async fn get(&self, id: &str, path: &Path, dir: &Path, transfer: &Arc<Transfer>) -> Result<Extracted> {
         Lock::reading(&self.store, transfer, async || {
             let history = History::load_for(self, id, transfer).await?;
-            let resolved = history.resolve(id)?;
-            history.check_chosen(id, transfer.other_clusters)?;
-            let id = resolved;
+            if let Some(note) = history.note_of_copy(id)? {
+                transfer.note(&note);
+            }
+            let id = history.resolve(id)?;
             let manifest = self.manifest(&id).await?;
 
             let index = Arc::new(Index::load(self).await?);

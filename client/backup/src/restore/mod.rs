@@ -82,9 +82,10 @@ impl Repository {
     /// Returns once the cluster has all of the backup, and will apply it by itself.
     pub(crate) async fn send<'a>(&'a self, client: &Client, id: &str, transfer: &'a Transfer) -> Result<Sent<'a>> {
         let mut history = History::load_for(self, id, transfer).await?;
-        let resolved = history.resolve_for(client.cluster_map().site, id)?;
-        history.check_chosen(id, transfer.other_clusters)?;
-        let id = resolved;
+        if let Some(note) = history.note_of_copy(id)? {
+            transfer.note(&note);
+        }
+        let id = history.resolve_for(client.cluster_map().site, id)?;
         let source = Box::pin(Source::open(self, &id, transfer)).await?;
         let Source { backup, manifest, index, .. } = &source;
 

@@ -166,7 +166,7 @@ pub(crate) struct SkipArgs {
     /// Go on even if a later backup's erasures and revocations cannot be read
     #[arg(long)]
     pub(crate) skip_unreadable: bool,
-    /// Whether later backups of clusters that were copied from this one count, with their erasures and revocations
+    /// What to do with the erasures and revocations in later backups of clusters that were copied from this one
     #[arg(long, value_name = "CHOICE", value_enum)]
     pub(crate) other_clusters: Option<OtherClustersArg>,
 }
