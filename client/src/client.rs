@@ -492,12 +492,19 @@ impl Shared {
         F: Future<Output = Result<T, Refusal>>,
     {
         let mut retry = Retry::new(&self.options);
+        let mut unreturned: Option<Refusal> = None;
         loop {
             self.open()?;
+            // The attempts near the deadline are too short to learn of a slow holder again.
+            if retry.left() > self.options.attempt {
+                unreturned = None;
+            }
+
             let mut last = Refusal::Unknown { why: "no node address is known".into() };
             for addr in self.topology.addrs(&self.options.addrs) {
                 match self.with_reload(|| ask(addr.clone(), self.plain_call(retry.wait()))).await {
                     Ok(answer) => return Ok(answer),
+                    Err(refusal) if refusal.reason() == Reason::Unreturned => unreturned = Some(refusal),
                     Err(
                         refusal @ (Refusal::NotLeader { .. }
                         | Refusal::NotServed { .. }
@@ -509,7 +516,8 @@ impl Shared {
                     Err(refusal) => return Err(Error::Refused(refusal)),
                 }
             }
-            retry.pause(&*self.parts.dice, Duration::ZERO, &last.to_string()).await?;
+            let why = unreturned.as_ref().unwrap_or(&last).to_string();
+            retry.pause(&*self.parts.dice, Duration::ZERO, &why).await?;
         }
     }
 }

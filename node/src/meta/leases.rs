@@ -206,10 +206,13 @@ impl LeaseTable {
         recalled.filter(|(_, since)| now >= **since + RECALL_PATIENCE).map(|(dir, _)| *dir).collect()
     }
 
-    /// The recalls in a volume that are older than a long poll, each with its time.
+    /// The recalls in a volume that are older than a long poll, each with its time. A silent holder blocks nobody.
     pub(super) fn unanswered(&self, volume: VolumeId, now: Instant) -> Vec<(Instant, SessionKey, Ino)> {
         let mut found = Vec::new();
         for (key, holder) in &self.holders {
+            if holder.last_seen.is_none_or(|seen| now >= seen + EXPIRY) {
+                continue;
+            }
             for (at, since) in &holder.recalled {
                 if at.0 == volume && now >= *since + POLL_TIMEOUT {
                     found.push((*since, *key, at.1));

@@ -878,9 +878,8 @@ impl Meta for MetaService {
 
     async fn fence(&self, request: Request<pb::FenceRequest>) -> Result<Response<pb::FenceReply>, Status> {
         let wire = request.into_inner();
-        let group = self.group(GroupId(wire.group));
-        // A recall may take longer than the caller waits.
-        answer(shield(async move { super::fence::raise(group?, wire).await }).await)
+        let group = self.group(GroupId(wire.group)).map_err(|refusal| status::to_status(&refusal))?;
+        answer(super::fence::raise_in_time(group, wire).await)
     }
 
     async fn garbage(&self, request: Request<pb::GarbageRequest>) -> Result<Response<pb::GarbageReply>, Status> {

@@ -9,7 +9,7 @@ use weft_core::governance::{GovernAnswer, VolumeAsk};
 use weft_core::ids::{GroupId, PrincipalId, TenantId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::namespace::inode::SlotRef;
-use weft_core::refusal::Refusal;
+use weft_core::refusal::{Reason, Refusal};
 use weft_core::site::promotion::{self, Promotion, PromotionCommand, PromotionStage};
 use weft_core::site::{ClusterMap, SiteCommand, Volume, tenant};
 use weft_proto::convert::Envelope;
@@ -262,7 +262,8 @@ async fn send(
     let map = leader.map();
     let peers = leader.peers.get().ok_or(BUSY)?;
     let replicas = map.group(group).map(|group| &group.replicas).filter(|all| !all.is_empty()).ok_or(BUSY)?;
-    let request = pb::FenceRequest { envelope: Some(Envelope::default().to_wire()), group: group.0, ..request };
+    let envelope = Envelope { deadline_ms: limit.as_millis() as u32, ..Envelope::default() };
+    let request = pb::FenceRequest { envelope: Some(envelope.to_wire()), group: group.0, ..request };
 
     let mut asked: Vec<BoxFuture<'static, Result<pb::FenceReply, Refusal>>> = Vec::new();
     for replica in replicas {
@@ -279,6 +280,7 @@ async fn send(
     let first = async move { futures::future::select_ok(asked).await.map(|(reply, _)| reply) };
     match tokio::time::timeout(limit, first).await {
         Ok(Ok(reply)) => Ok(reply),
+        Ok(Err(refusal)) if refusal.reason() == Reason::Unreturned => Err(refusal),
         Ok(Err(refusal)) => {
             tracing::debug!(%group, %refusal, "no replica has raised a fence");
             Err(BUSY)
