@@ -71,8 +71,10 @@ fn covering_finds_restored_copies_and_logs_without_lineage() {
         weft snapshot create v@t; weft rm -r /v/gone; weft restore /v/copy/f --to /v/single
         weft stream create calls; printf '%01000000d\n' 1 2 3 4 5 | weft stream produce calls --partition 0
         echo '{"shadow":false,"route_key":null}' | weft stream produce calls --partition 0
-        weft stream create other; echo x | weft stream produce other --partition 0"#,
+        weft stream create other; echo '{"shadow":false,"route_key":null}' | weft stream produce other --partition 0"#,
     );
+    // A copy has no attributes, like a topic of Weft 0.2.1.
+    admin.run("weft get -r /streams/calls calls; weft rm -r /streams/calls; weft put -r calls /streams/calls");
 
     admin.fails("weft policy set risk --strict", "/v/single is a restored file of /v/m@1");
     admin.fails("weft rm /v/single; weft policy set risk --strict", "/streams/calls stays open");

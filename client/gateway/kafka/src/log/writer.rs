@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 use weft_client::{Expect, File, Lock, NO_LEASES_XATTR, Refusal, SetAttr, SetTime};
+use weft_core::access::guard::RECENT_SEGMENTS_XATTR;
 
 use super::history::History;
 use super::index::Index;
@@ -69,6 +70,19 @@ async fn read_witness(file: &File, position: u64, len: u64) -> Result<Option<Byt
     }
 }
 
+/// Spares the search for strict policies' results the segments from `offset` on, unless earlier ones are spared already.
+async fn mark_recent(dir: &Dir, offset: i64) -> Result<()> {
+    if dir.xattr(dir.ino(), RECENT_SEGMENTS_XATTR).await?.is_some() {
+        return Ok(());
+    }
+
+    match dir.set_xattr(dir.ino(), RECENT_SEGMENTS_XATTR, file_name(offset, LOG).into()).await {
+        // Retention must go on, and the next writer tries again.
+        Err(error) if error.is_full() => Ok(()),
+        marked => marked,
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Health {
     Good,
@@ -111,6 +125,7 @@ impl Writer {
             let bytes = read_witness(&last.file, position, last.index.size - position).await?.unwrap_or_default();
             let witness = Witness { position, bytes, seen: Instant::now() };
 
+            mark_recent(&dir, last.index.next_offset).await?;
             let marks = Marks::read(&dir).await?;
             let map_version = dir.volume.client().cluster_map().version;
             let reader = Arc::new(Reader::new(dir, full, last, marks));

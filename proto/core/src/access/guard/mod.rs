@@ -76,7 +76,7 @@ pub use locks::LockRights;
 pub use move_search::{Arrivals, MovePage, MoveSearch};
 pub use open_files::check_open_file;
 pub use paths::{attachments, byte_quota, is_ledger, path_of};
-pub use products::{COPY_XATTR_PREFIX, FIND_EARLIER_LOGS, Product, UnreadProduct};
+pub use products::{COPY_XATTR_PREFIX, FIND_EARLIER_LOGS, Product, RECENT_SEGMENTS_XATTR, UnreadProduct};
 pub use reads::ReadFacts;
 pub(crate) use requests::check_write_back;
 pub use requests::target_of;

@@ -14,7 +14,7 @@ use super::{Judge, Target, path_of, seen, split};
 use crate::governance::hints::Birth;
 use crate::governance::{Governing, governs};
 use crate::ids::{Epoch, Ino, SpaceId};
-use crate::name::Name;
+use crate::name::{Name, XattrName};
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
 use crate::namespace::inode::{Dirent, Extent, Inode, Kind};
@@ -29,6 +29,9 @@ pub const COPY_XATTR_PREFIX: &str = "user.weft.copy-of.";
 
 /// The first cursor of a search that also returns samples. Its later cursors are this, an offset in a segment, and a key.
 pub const FIND_EARLIER_LOGS: &[u8] = &[keys::END];
+
+/// On a partition: the name of a segment from which on no endpoint of Weft 0.2.1 has written. Those give no samples.
+pub const RECENT_SEGMENTS_XATTR: &str = "user.weft.recent";
 
 pub(super) const MANIFEST: &[u8] = b"weft-release.json";
 const SERVED: &[u8] = b"weft-served.json";
@@ -322,6 +325,11 @@ impl Judge<'_> {
         }
 
         let layers = seen(self.view, self.volume, epoch)?;
+        let recent = records::xattr(&layers, self.volume, segment.dir, &XattrName::parse(RECENT_SEGMENTS_XATTR)?)?;
+        if recent.is_some_and(|first| segment.name.as_bytes() >= &first[..]) {
+            return Ok(None);
+        }
+
         let Some(topic) = self.topic_to_sample(&layers, segment.dir)? else { return Ok(None) };
         let file = records::inode(&layers, self.volume, segment.file)?;
         if start >= file.size {
