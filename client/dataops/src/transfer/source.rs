@@ -124,7 +124,8 @@ impl Source {
             return walk_local(&self.path);
         }
 
-        let (fs, top) = (fs.clone(), self.path.clone());
+        let fs = fs.clone();
+        let top = self.path.clone();
         let entries = fs.walk(&top).filter(move |entry| {
             std::future::ready(!entry.as_ref().is_err_and(|error| error.denies_consumer_groups() && error.path != top))
         });
