@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use weft_core::access::ended_shares::EndedShares;
 use weft_core::governance::erasures::Erasure;
 use weft_core::ids::{SiteId, SpaceId};
 use weft_core::image::Part;
@@ -43,7 +44,7 @@ pub struct Amended {
     pub skipped: Vec<String>,
     /// What they have taken away.
     pub withdrawn: Withdrawn,
-    /// Their changes of policies that may take access away, and that a restore does not repeat.
+    /// Their changes of policies and shares that may take access away, and that a restore does not repeat.
     pub reopened: BTreeSet<String>,
     /// The feature level that the amendments need.
     pub(crate) level: FeatureLevel,
@@ -306,12 +307,32 @@ impl Amender {
         let list = self.read(later, space, |view| restrictions::all(view, space))?;
         let foreign = self.read(later, space, |view| restrictions::foreign_policies(view, space))?;
         let attached = self.read(later, space, |view| amend::attachments(view, space))?;
+        let ended = match self.has_revocations {
+            true => Some(self.read(later, space, |view| EndedShares::read(view, space))?),
+            false => None,
+        };
         let amended = self.image.amend(space, |out| {
             restrictions::note_foreign(out, space, &foreign)?;
             amend::restrict(out, space, &list)
         });
         let compared = amended.and_then(|()| self.note_attached(space, &attached));
+        let compared = compared.and_then(|()| self.note_ended(space, ended.as_ref()));
         self.close_if_damaged(compared)
+    }
+
+    /// Notes those of a later backup's ended shares that had not ended in this one.
+    fn note_ended(&mut self, space: SpaceId, later: Option<&EndedShares>) -> Result<()> {
+        let Some(later) = later.filter(|later| !later.is_empty()) else { return Ok(()) };
+        let earlier = self.image.ask(space, |view| EndedShares::read(view, space))?;
+
+        for (name, id) in later.since(&earlier) {
+            // A later clone may have taken the place of any volume of the space.
+            let volumes = self.image.volumes().iter().filter(|volume| volume.space == space);
+            if let Some(volume) = volumes.min_by_key(|volume| Some(volume.id) != id) {
+                self.amended.reopened.insert(format!("a share of {name} was ended in volume {}", volume.name));
+            }
+        }
+        Ok(())
     }
 
     /// Notes those of a later backup's attachments that this one's volumes lack.

@@ -70,7 +70,7 @@ impl Transfer {
         Transfer { skips_damaged, ..self }
     }
 
-    /// Whether to restore a backup although a later one has attached or tightened policies.
+    /// Whether to restore a backup although a later one has attached or tightened policies, or ended shares.
     #[must_use]
     pub fn accepting_older_policies(self, accepts_older_policies: bool) -> Transfer {
         Transfer { accepts_older_policies, ..self }

@@ -114,7 +114,7 @@ know are applied.")]
         /// The backup's id, or its start
         #[arg(default_value = "latest")]
         id: String,
-        /// Go on although a later backup has attached or tightened policies, and list those changes
+        /// Go on although a later backup has tighter policies or ended shares, and list those changes
         #[arg(long)]
         older_policies: bool,
         #[command(flatten)]

@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::Part;
 use super::adopt::FIRST_ADMIN;
+use crate::access::ended_shares::EndedShares;
 use crate::access::guard::split;
 use crate::access::principal::ADMIN;
 use crate::governance::erasures::Erasure;
@@ -255,7 +256,8 @@ pub fn amending_keys(space: SpaceId) -> Vec<Range<Bytes>> {
     if space != Part::Cluster.space() {
         let restrictions = keys::restriction_summary(space)..keys::restriction_change(space, u64::MAX);
         let only = |key: Bytes| key.clone()..Bytes::from([&key[..], &[0_u8][..]].concat());
-        return vec![only(keys::bindings(space)), restrictions, only(keys::foreign_policies(space))];
+        let [root, names] = EndedShares::keys(space);
+        return vec![only(keys::bindings(space)), restrictions, only(keys::foreign_policies(space)), root, names];
     }
 
     let samples = [

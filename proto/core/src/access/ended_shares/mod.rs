@@ -12,12 +12,14 @@ mod lineage;
 mod passages;
 mod stand_ins;
 mod store;
+mod tops;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::lineage::Lineage;
 pub(crate) use self::stand_ins::{first_of, note_restored};
 pub(crate) use self::store::{REPEATED, record};
+pub use self::tops::EndedShares;
 use super::group_gids::GROUP_GIDS;
 use super::guard::{seen, split};
 use super::principal::OWN_UIDS;

@@ -114,7 +114,7 @@ fn stored(view: &dyn View, space: SpaceId, inode: Birth) -> Result<Stored, ViewE
 }
 
 /// The shares and the passages.
-fn parts(stored: Stored) -> (Record, Record) {
+pub(super) fn parts(stored: Stored) -> (Record, Record) {
     stored.into_iter().partition(|(_, rights)| *rights != CLOSED_PASSAGE)
 }
 
