@@ -29,7 +29,7 @@ pub(super) async fn warn_of_clone(client: &Client, clone: &str, origin: &str) {
     }
 }
 
-/// A Delta commit does not name its predecessor, so neither a client nor Weft can tell that it is for another history.
+/// A Delta or Lance commit does not name its predecessor, so nothing can tell that it is for another history.
 pub(super) async fn warn_of_swap(client: &Client, volume: &str) {
     for warning in swap_warnings(&find(client, volume).await) {
         output::note(warning);
@@ -40,12 +40,14 @@ fn swap_warnings(found: &ForeignTables) -> Vec<String> {
     let danger = "they would apply changes to the former rows";
     let mut warnings = Vec::new();
 
-    if let Some(dirs) = some(&found.delta) {
-        warnings.push(format!("warning: restart the jobs that use the Delta tables at {dirs}: {danger}"));
+    for (kind, dirs) in [("Delta", &found.delta), ("Lance", &found.lance)] {
+        if let Some(dirs) = some(dirs) {
+            warnings.push(format!("warning: restart the jobs that use the {kind} tables at {dirs}: {danger}"));
+        }
     }
     if !found.is_complete {
         warnings.push(format!(
-            "not all of the volume was searched for Delta tables. Restart the jobs that use any: {danger}"
+            "not all of the volume was searched for Delta and Lance tables. Restart the jobs that use any: {danger}"
         ));
     }
     warnings
@@ -79,5 +81,8 @@ mod tests {
 
         found.is_complete = true;
         assert_eq!(swap_warnings(&found).len(), 1);
+
+        found.lance.push("/l".into());
+        assert!(swap_warnings(&found)[1].contains("Lance tables at \"/l\""));
     }
 }

@@ -15,6 +15,7 @@ use crate::release::tables::{DELTA_LOG, SPARK_LOG};
 const MAX_DIRECTORIES: usize = 5_000;
 const TIME_LIMIT: Duration = Duration::from_secs(3);
 const CONCURRENCY: usize = 16;
+const LANCE_VERSIONS: &str = "_versions";
 
 /// The result of a bounded search, from the top of a volume down.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,6 +27,8 @@ pub struct ForeignTables {
     pub spark_streams: Vec<String>,
     /// The directories of Delta tables.
     pub delta: Vec<String>,
+    /// The directories of Lance tables.
+    pub lance: Vec<String>,
     /// Whether the search has seen every directory that the user may read.
     pub is_complete: bool,
 }
@@ -34,6 +37,7 @@ enum Seen {
     Iceberg,
     SparkStream,
     Delta,
+    Lance,
     Subdirectories(Vec<Dir>),
 }
 
@@ -60,6 +64,7 @@ impl ForeignTables {
                     Some(Seen::Iceberg) => found.iceberg.push(path),
                     Some(Seen::SparkStream) => found.spark_streams.push(path),
                     Some(Seen::Delta) => found.delta.push(path),
+                    Some(Seen::Lance) => found.lance.push(path),
                     Some(Seen::Subdirectories(below)) => level.extend(below),
                     None => {}
                 }
@@ -73,7 +78,8 @@ impl ForeignTables {
 }
 
 async fn look(dir: &Dir) -> Result<Seen> {
-    let [pointer, delta, spark, metadata] = dir.entries([POINTER, DELTA_LOG, SPARK_LOG, METADATA_DIR]).await?;
+    let [pointer, delta, spark, metadata, lance] =
+        dir.entries([POINTER, DELTA_LOG, SPARK_LOG, METADATA_DIR, LANCE_VERSIONS]).await?;
     if pointer.is_some() {
         return Ok(Seen::Subdirectories(Vec::new()));
     }
@@ -87,6 +93,12 @@ async fn look(dir: &Dir) -> Result<Seen> {
         let files = dir.listed(METADATA_DIR, attr).entries_of_kind(Kind::File).await?;
         if files.iter().any(|(name, _)| metadata_number(name).is_some()) {
             return Ok(Seen::Iceberg);
+        }
+    }
+    if let Some(attr) = lance.filter(|attr| attr.kind == Kind::Directory) {
+        let files = dir.listed(LANCE_VERSIONS, attr).entries_of_kind(Kind::File).await?;
+        if files.iter().any(|(name, _)| name.ends_with(".manifest")) {
+            return Ok(Seen::Lance);
         }
     }
 

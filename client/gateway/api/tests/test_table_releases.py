@@ -87,8 +87,11 @@ def test_a_clone_warns_of_other_catalogs_until_their_tables_are_registered(lake,
     assert numbers(catalog.load_table("sales.orders")) == [2]
 
     weft("mkdir", "-p", f"/{volume}-after/delta/_delta_log")
+    weft("mkdir", "-p", f"/{volume}-after/lance/_versions")
+    weft("put", __file__, f"/{volume}-after/lance/_versions/1.manifest")
     promoted = subprocess.run(["weft", "volume", "promote", f"{volume}-after"], check=True, capture_output=True)
     assert b'Delta tables at "/delta"' in promoted.stderr
+    assert b'Lance tables at "/lance"' in promoted.stderr
 
 
 def test_publishers_of_a_table_each_get_a_version_that_names_itself(lake):
