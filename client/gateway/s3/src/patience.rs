@@ -34,7 +34,7 @@ pub(crate) async fn wait(
     let rest = stream::unfold(Some(pending), async |pending| {
         let mut pending = pending?;
         let Ok(response) = timeout(SILENCE, &mut pending).await else { return Some((" ".into(), Some(pending))) };
-        let xml = response.body().bytes().unwrap_or_default();
+        let xml = crate::xml::legible(&response.body().bytes().unwrap_or_default(), false);
         Some((xml.slice_ref(xml.strip_prefix(DECLARATION).unwrap_or(&xml)), None))
     });
     let frames =

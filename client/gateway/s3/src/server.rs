@@ -31,7 +31,7 @@ use crate::api::Api;
 use crate::body::Progress;
 use crate::error::{custom, of_valid_key};
 use crate::repair::{self, Again, Repair, Verified};
-use crate::{Options, body, bucket, checks, cors, form, patience, sts};
+use crate::{Options, body, bucket, checks, cors, form, patience, sts, xml};
 
 /// For each piece of a request's body.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -240,11 +240,12 @@ fn amend(response: &mut HttpResponse, operation: &str) {
         *response.body_mut() = xml.into();
     }
 
-    // A parser of XML would read a carriage return in a key as a line feed.
-    if operation != "GetObject"
-        && let Some(xml) = response.body().bytes().filter(|xml| xml.contains(&b'\r'))
+    let is_error = response.status().as_u16() >= 400;
+    if (is_error || operation != "GetObject")
+        && let Some(body) = response.body().bytes().filter(|body| !body.is_empty())
     {
-        *response.body_mut() = String::from_utf8_lossy(&xml).replace('\r', "&#13;").into();
+        let is_listing = operation.starts_with("ListObject") || operation == "ListMultipartUploads";
+        *response.body_mut() = xml::legible(&body, is_listing && !is_error).into();
     }
 
     // Whether a response has the headers of CORS depends on it, which a browser's cache must know.

@@ -42,6 +42,19 @@ pub(crate) fn without_cdata(mut xml: &[u8]) -> Vec<u8> {
     plain
 }
 
+/// A reply that any parser of XML reads. XML has no form for most control characters, so they become U+FFFD, unless
+/// `is_exact`: a listed key must not name another object, and its client can ask for `encoding-type=url`.
+pub(crate) fn legible(xml: &Bytes, is_exact: bool) -> Bytes {
+    let is_illegal =
+        |c: char| !is_exact && matches!(c, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}');
+    let text = String::from_utf8_lossy(xml);
+    if !text.contains(|c| c == '\r' || is_illegal(c)) {
+        return xml.clone();
+    }
+    // A parser would read a carriage return as a line feed.
+    text.replace(is_illegal, "\u{fffd}").replace('\r', "&#13;").into()
+}
+
 fn escape(byte: u8, out: &mut Vec<u8>) {
     match byte {
         b'&' => out.extend_from_slice(b"&amp;"),

@@ -226,6 +226,17 @@ def test_a_control_character_in_a_name_does_not_fail_a_plain_listing(call):
     assert (listing.status, b"<Key>a\x01b</Key>" in listing.data) == (200, True)
 
 
+def test_replies_that_repeat_a_key_with_a_control_character_are_xml(call):
+    upload = "/a%01b?uploadId=" + ElementTree.fromstring(call("POST", "/a%01b?uploads").data).findtext("{*}UploadId")
+    tag = call("PUT", upload + "&partNumber=1", b"x").headers["ETag"]
+    parts = (
+        f"<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{tag}</ETag></Part></CompleteMultipartUpload>"
+    )
+    for reply in call("GET", upload), call("POST", upload, parts.encode()):
+        assert ElementTree.fromstring(reply.data).findtext("{*}Key") == "a\ufffdb"
+    assert ElementTree.fromstring(call("GET", "/no%01ne").data).findtext("Code") == "NoSuchKey"
+
+
 def test_a_carriage_return_in_a_name_survives_xml(call):
     assert call("PUT", "/Icon%0D", b"a\rb").status == 200
     assert ElementTree.fromstring(call("GET", "?list-type=2").data).findtext(".//{*}Key") == "Icon\r"
