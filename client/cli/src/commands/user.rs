@@ -151,7 +151,13 @@ async fn add(
         Kind::Local { .. } => client.add_user_with_key(new, key).await,
         Kind::Service { group } => client.add_service_user(&name, group, new.tenant, new.days, key).await,
     };
-    let (user, credential) = added.doing(format!("create user {name}"))?;
+    let (user, credential) = added.doing(format!("create user {name}")).map_err(|failure| {
+        if failure.what().is_some_and(|what| what.contains("already exists: revoke it first")) {
+            failure.hint(format!("if you only lack its credential: weft user renew {name} --out FILE"))
+        } else {
+            failure
+        }
+    })?;
     if path == Path::new(STDOUT) {
         output::bytes(credential.print().as_bytes()).map_err(Failure::partial)?;
         output::note(format!("created user {name}"));
