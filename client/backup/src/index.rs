@@ -85,8 +85,13 @@ impl Pack {
             Err(Error::Archived(_)) => return Ok(all(Error::Archived)),
             Err(_) if store.may_be_bad(&object).await => {
                 let mut read = Vec::new();
+                let mut cause = None;
                 for range in ranges.chunks(1) {
-                    read.push(store.get_ranges(&object, range).await.ok().and_then(|mut one| one.pop()));
+                    let one = store.get_ranges(&object, range).await;
+                    read.push(one.map_err(|error| cause = Some(error)).ok().and_then(|mut one| one.pop()));
+                }
+                if let Some(cause) = cause {
+                    tracing::warn!("{cause}; the unreadable chunks count as damaged");
                 }
                 read
             }

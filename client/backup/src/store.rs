@@ -177,9 +177,10 @@ impl Store {
     /// As [`Store::get`], but a file that a working directory twice fails to read, as with a bad sector, counts as damaged.
     pub(crate) async fn get_or_damaged(&self, name: &str) -> Result<Bytes> {
         match self.get(name).await {
-            Err(Error::Store { .. }) if self.may_be_bad(name).await => {
-                self.get(name).await.map_err(|_| Error::Damaged(name.into()))
-            }
+            Err(Error::Store { .. }) if self.may_be_bad(name).await => self.get(name).await.map_err(|cause| {
+                tracing::warn!("{cause}; it counts as damaged");
+                Error::Damaged(name.into())
+            }),
             result => result,
         }
     }
