@@ -190,14 +190,28 @@ impl Tracking {
         cover(&self.fs, to, origins.policies.inherited()).await
     }
 
-    /// Makes a logged model an input of a run that scores it, if the run lacks one of its strict policies.
+    /// Makes a logged model an origin of a run that scores it. It is among the inputs that MLflow's clients see only if
+    /// the run lacks one of its strict policies.
     pub(super) async fn inherit_scored(&self, run: &Dir, id: RunId, model: &str) -> Result<()> {
         let Some(parsed) = model.parse().ok().filter(|_| self.fs.client().is_authenticated()) else { return Ok(()) };
         let inherit = async {
-            if self.is_as_closed(run, &self.model_dir(parsed).await?).await? {
+            if !self.is_as_closed(run, &self.model_dir(parsed).await?).await? {
+                return Box::pin(self.log_inputs(id, Vec::new(), &[model.into()])).await;
+            }
+
+            let stored = run.read::<Run>(runs::DOCUMENT).await?.unwrap_or_default();
+            let is_recorded = stored.scored_models.contains(model) || stored.model_inputs.contains(model);
+            if is_recorded || models_of(&stored).contains(&parsed) {
                 return Ok(());
             }
-            self.log_inputs(id, Vec::new(), &[model.into()]).await
+
+            let origins = Box::pin(self.inherit_inputs(run, &[], &[format!("models:/{model}")])).await?;
+            Box::pin(self.inherit_tagged(id, Some(origins))).await?;
+            let note = |run: &mut Run| {
+                run.scored_models.insert(model.into());
+                Ok(())
+            };
+            runs::update(run, id, &note).await.map(drop)
         };
         // A user who may not read the model has not evaluated it.
         visible(inherit.await).map(drop)

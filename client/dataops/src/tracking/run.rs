@@ -57,6 +57,9 @@ pub struct Run {
     /// The ids of the logged models that name it as their run. They inherit the policies that it gets later.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) logged_models: BTreeSet<String>,
+    /// The ids of the logged models that only its metrics name, and that `resolved` has.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) scored_models: BTreeSet<String>,
     /// The strict policies of its inputs that have been passed on to its earlier results.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) covered_policies: BTreeSet<String>,
@@ -138,7 +141,8 @@ impl Run {
     pub(super) fn footprint(&self) -> usize {
         let metrics: usize = self.metrics.keys().map(|key| key.len() + 96).sum();
         let datasets: usize = self.datasets.iter().map(Dataset::footprint).sum();
-        let models = (self.logged_models.len() + self.model_inputs.len() + self.model_outputs.len()) * 96;
+        let noted = self.logged_models.len() + self.scored_models.len();
+        let models = (noted + self.model_inputs.len() + self.model_outputs.len()) * 96;
         let origins = self.resolved.as_ref().map_or(0, ResolvedOrigins::footprint);
         1024 + footprint(&self.params) + footprint(&self.tags) + metrics + datasets + models + origins
     }

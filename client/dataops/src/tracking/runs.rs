@@ -27,7 +27,7 @@ use crate::path::{join, name};
 const RUNS_PER_REQUEST: usize = 128;
 const CONCURRENT_BATCHES: usize = 4;
 pub(super) const ARTIFACTS: &str = "artifacts";
-const DOCUMENT: &str = "run.json";
+pub(super) const DOCUMENT: &str = "run.json";
 /// The batch that takes the log past a multiple of this writes a checkpoint.
 const CHECKPOINT_BYTES: u64 = 64 << 10;
 /// MLflow 2 lists the models of a run in this tag.

@@ -162,3 +162,19 @@ def test_a_policy_that_becomes_strict_finds_sparks_tag(ada, client, run, tmp_pat
     weft("policy", "set", "later", "--strict", "--orphans", "restrict")
     with refused(DENIED):
         ada.use().get_run(run)
+
+
+def test_a_policy_that_becomes_strict_finds_a_run_that_scored_a_model(ada, client, experiment, run, tmp_path):
+    (rows := tmp_path / "visits.csv").write_text("id\n3\n")
+    weft("dataset", "publish", rows, "/datasets/visits")
+    weft("policy", "create", "visits", "--read", "u:admin", "--write", "u:admin")
+    weft("policy", "attach", "visits", "/datasets/visits")
+    log(client, run, "local", {"uri": "/datasets/visits@1"})
+    model = client.create_logged_model(experiment, unique(), source_run_id=run).model_id
+    scoring = client.create_run(experiment).info.run_id
+    client.log_metric(scoring, "auc", 0.5, model_id=model)
+    assert not ada.use().get_run(scoring).inputs.model_inputs
+
+    weft("policy", "set", "visits", "--strict", "--orphans", "skip")
+    with refused(DENIED):
+        ada.use().get_run(scoring)
