@@ -9,8 +9,12 @@ use crate::batch::Batch;
 
 /// A producer has at most this many batches in flight.
 const RECENT_BATCHES: usize = 5;
-/// Beyond this, the producer that has been silent longest is forgotten.
-const MAX_PRODUCERS: usize = 1000;
+/// This many of the latest producers are remembered however long they are silent.
+const KEPT_PRODUCERS: usize = 1000;
+/// The others are remembered for this long. By default, clients give a batch up after two to five minutes.
+const RETRY_HORIZON_S: i64 = 30 * 60;
+/// Beyond this, new producers must wait. Each takes up to 300 bytes of a checkpoint, which may have 32 MiB.
+const MAX_PRODUCERS: usize = 50_000;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Producers {
@@ -26,6 +30,9 @@ pub(super) struct Producers {
 struct Producer {
     epoch: i16,
     recent: VecDeque<Appended>,
+    /// When [`Producers::forget_idle`] first saw its last batch, in Unix seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    idle_since: Option<i64>,
 }
 
 /// The first sequence number, the record count, and the base offset.
@@ -39,6 +46,8 @@ impl Producers {
         let expected = match self.known.get(&sequence.producer) {
             // The batch before it may have failed, and must come first. The code makes the producer send both again.
             None if batch.follows_unconfirmed => return Err(Code::NotLeaderOrFollower),
+            // Forgetting another could duplicate that one's retry.
+            None if self.known.len() >= MAX_PRODUCERS => return Err(Code::NotLeaderOrFollower),
             // Its earlier batches may be in a deleted topic of this name, or it was forgotten.
             None => sequence.first,
             Some(known) if sequence.epoch < known.epoch => return Err(Code::InvalidProducerEpoch),
@@ -78,12 +87,37 @@ impl Producers {
             producer.recent.pop_front();
         }
         producer.recent.push_back(Appended(sequence.first, batch.count, offset));
+        producer.idle_since = None;
 
-        if self.known.len() > MAX_PRODUCERS
-            && let Some((&oldest, _)) =
-                self.known.iter().min_by_key(|(_, known)| known.recent.back().map(|last| last.2))
-        {
-            self.known.remove(&oldest);
+        // Only a scan gets here. It also meets the producers that the writer had forgotten, which are the earliest.
+        if self.known.len() > MAX_PRODUCERS + MAX_PRODUCERS / 2 {
+            self.forget(MAX_PRODUCERS, |_| true);
+        }
+    }
+
+    /// Whether [`Producers::forget_idle`] has anything to do.
+    pub(super) fn is_crowded(&self) -> bool {
+        self.known.len() > KEPT_PRODUCERS
+    }
+
+    /// Forgets the producers that have been silent since a call at least [`RETRY_HORIZON_S`] ago, except the latest.
+    pub(super) fn forget_idle(&mut self, now_s: i64) {
+        for producer in self.known.values_mut() {
+            producer.idle_since = Some(producer.idle_since.map_or(now_s, |since| since.min(now_s)));
+        }
+
+        let horizon = now_s.saturating_sub(RETRY_HORIZON_S);
+        self.forget(KEPT_PRODUCERS, |producer| producer.idle_since.is_some_and(|since| since <= horizon));
+    }
+
+    /// Forgets the producers that `may_go`, except the `kept` latest.
+    fn forget(&mut self, kept: usize, may_go: impl Fn(&Producer) -> bool) {
+        let mut by_age: Vec<_> =
+            self.known.iter().map(|(id, known)| (known.recent.back().map(|last| last.2), *id, may_go(known))).collect();
+        by_age.sort_unstable();
+
+        for (_, id, _) in by_age.into_iter().rev().skip(kept).filter(|(_, _, goes)| *goes) {
+            self.known.remove(&id);
             self.evicted = true;
         }
     }
@@ -140,10 +174,23 @@ mod tests {
     }
 
     #[test]
-    fn a_forgotten_producer_may_go_on() {
+    fn only_idle_producers_are_forgotten_and_new_ones_wait_for_that() {
         let mut producers = Producers::default();
-        (0..=MAX_PRODUCERS as i64).for_each(|id| producers.record(&pair(id, 0, 0), id));
-        assert_eq!(producers.known.len(), MAX_PRODUCERS);
-        assert_eq!((producers.check(&pair(0, 0, 2)), producers.check(&pair(1, 0, 0))), (Ok(None), Ok(Some(1))));
+        let mut batch = pair(0, 0, 0);
+        for producer in 0..MAX_PRODUCERS as i64 {
+            batch.sequence = Some(Sequence { producer, epoch: 0, first: 0 });
+            producers.record(&batch, producer);
+        }
+        producers.forget_idle(0);
+        producers.forget_idle(RETRY_HORIZON_S - 1);
+        assert_eq!(producers.check(&pair(0, 0, 0)), Ok(Some(0)));
+        assert_eq!(producers.check(&pair(i64::MAX, 0, 0)), Err(Code::NotLeaderOrFollower));
+
+        producers.record(&pair(1, 0, 2), 1);
+        let mut producers: Producers = serde_json::from_slice(&serde_json::to_vec(&producers).unwrap()).unwrap();
+        producers.forget_idle(RETRY_HORIZON_S);
+        assert_eq!(producers.known.len(), KEPT_PRODUCERS + 1);
+        assert_eq!((producers.check(&pair(0, 0, 2)), producers.check(&pair(1, 0, 2))), (Ok(None), Ok(Some(1))));
+        assert_eq!(producers.check(&pair(i64::MAX, 0, 0)), Ok(None));
     }
 }

@@ -31,6 +31,7 @@ const CHECKPOINT_BYTES: u64 = 8 << 20;
 /// No cluster is stopped, restored and started again within this time.
 const RESTORE_TAKES: Duration = Duration::from_millis(250);
 const IDLE: Duration = Duration::from_secs(60);
+const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 const WITNESS_BYTES: u64 = 4 << 10;
 
 /// Each writer is its own lock owner, so that two in one client exclude each other.
@@ -43,6 +44,8 @@ pub struct Writer {
     reader: Arc<Reader>,
     lock: (File, Lock),
     producers: Producers,
+    /// When idle producers were last looked for.
+    swept: Option<Instant>,
     /// How much of the last segment its checkpoint covers.
     checkpointed: u64,
     /// The offsets below this were given out in another volume.
@@ -133,6 +136,7 @@ impl Writer {
                 reader,
                 lock: (file.clone(), lock),
                 producers,
+                swept: None,
                 checkpointed,
                 floor: 0,
                 map_version,
@@ -185,6 +189,7 @@ impl Writer {
 
     /// Appends batches with one commit. Returns the base offset of each, or why its sequence number is refused.
     pub async fn append(&mut self, batches: &[Batch], config: &Config) -> Result<Vec<Result<i64, Code>>> {
+        self.forget_idle_producers().await;
         self.check_witness().await?;
         let size = self.last(|last| last.index.size);
         if size >= config.segment_bytes {
@@ -238,6 +243,19 @@ impl Writer {
             self.witness = Witness { position, bytes, seen: Instant::now() };
         }
         Ok(results)
+    }
+
+    async fn forget_idle_producers(&mut self) {
+        if !self.producers.is_crowded() || self.swept.is_some_and(|swept| swept.elapsed() < FORGET_INTERVAL) {
+            return;
+        }
+
+        self.swept = Some(Instant::now());
+        let now = Box::pin(self.reader.dir.volume.client().cluster_time()).await;
+        match now {
+            Ok(now) => self.producers.forget_idle(now.secs),
+            Err(error) => tracing::debug!(%error, "failed to read the cluster's time"),
+        }
     }
 
     /// Releases the lock, after a checkpoint that spares the next writer its scan.
