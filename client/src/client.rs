@@ -256,6 +256,9 @@ impl Client {
 
         if let Some(place) = place {
             let slot = SlotRef { space: volume.info.space, slot: volume.info.slot };
+            if place.name.as_bytes() == name.as_bytes() {
+                Box::pin(place.volume.remove_dead_junction(place.parent, &place.name)).await?;
+            }
             place.volume.create_junction(&Cred::root(), place.parent, place.name, slot).await?;
         }
         Ok(volume)

@@ -21,6 +21,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::releases::HeldReleases;
 use crate::servers::Deletion;
+use crate::trust::Whoami;
 use crate::volume::Volume;
 
 /// This many of the longest names fit into a directory's list of attributes.
@@ -189,7 +190,7 @@ impl Volume {
             found => return found.map(drop),
         }
 
-        if self.tombstone_version(cred, tombstone(name)?).await?.is_some() {
+        if self.has_tombstone(cred, tombstone(name)?).await? {
             let what = format!(
                 "{name}, which was at this path and guarded, is deleted: run `weft volume undelete`, create it again, \
                  or `weft mkdir` the path, which no policy governs then"
@@ -220,7 +221,7 @@ impl Volume {
     pub(crate) async fn update_tombstone(&self, name: &Name, is_guarded: bool) -> Result<bool> {
         let root = Cred::root();
         let tombstone = tombstone(name)?;
-        let exists = self.tombstone_version(&root, tombstone.clone()).await?.is_some();
+        let exists = self.has_tombstone(&root, tombstone.clone()).await?;
         if !is_guarded {
             if exists {
                 self.remove_tombstone(tombstone).await?;
@@ -228,8 +229,8 @@ impl Volume {
             return Ok(true);
         }
 
-        if !exists {
-            self.make_room_for_tombstone().await?;
+        if !exists && !self.has_room_for_tombstone().await? {
+            return Ok(false);
         }
         let version = Bytes::from(self.client.cluster_map().version.to_string());
         match self.set_xattr(&root, Ino::ROOT, tombstone, version, XattrMode::Set).await {
@@ -241,32 +242,35 @@ impl Volume {
         }
     }
 
-    /// Evicts the oldest tombstones.
-    async fn make_room_for_tombstone(&self) -> Result<()> {
-        let root = Cred::root();
-        let mut names = self.list_xattr(&root, Ino::ROOT).await?;
-        names.retain(|name| name.starts_with(TOMBSTONE_PREFIX));
-        let Some(excess) = names.len().checked_sub(MAX_TOMBSTONES) else { return Ok(()) };
-
-        let mut dated = Vec::new();
-        for name in names {
-            let name = XattrName::parse(name)?;
-            let version = self.tombstone_version(&root, name.clone()).await?;
-            dated.push((version, name));
-        }
-
-        dated.sort_by_key(|(version, _)| *version);
-        dated.truncate(excess + 1);
-        for (_, name) in dated {
-            self.remove_tombstone(name).await?;
-        }
-        Ok(())
+    async fn has_room_for_tombstone(&self) -> Result<bool> {
+        let names = self.list_xattr(&Cred::root(), Ino::ROOT).await?;
+        Ok(names.iter().filter(|name| name.starts_with(TOMBSTONE_PREFIX)).count() < MAX_TOMBSTONES)
     }
 
-    async fn tombstone_version(&self, cred: &Cred, tombstone: XattrName) -> Result<Option<u64>> {
+    /// Removes a junction in `/` that has outlived its volume, so that a new volume can take the path.
+    pub(crate) async fn remove_dead_junction(&self, dir: Ino, name: &Name) -> Result<()> {
+        let root = Cred::root();
+        if self.used_junctions(dir).is_none() {
+            return Ok(());
+        }
+
+        let Ok(Found::Junction(slot)) = self.lookup(&root, dir, name.clone()).await else { return Ok(()) };
+        if !matches!(self.follow_junction(slot).await, Err(Error::Refused(Refusal::NoSlot { .. }))) {
+            return Ok(());
+        }
+
+        // A tenant's user cannot tell another tenant's volume from a deleted one.
+        let whoami = self.client.whoami().await?;
+        if matches!(whoami, Whoami::User(user) if user.tenant.0 != 0) {
+            return Ok(());
+        }
+        self.remove_junction(&root, dir, name.clone()).await
+    }
+
+    async fn has_tombstone(&self, cred: &Cred, tombstone: XattrName) -> Result<bool> {
         match self.get_xattr(cred, Ino::ROOT, tombstone).await {
-            Ok(value) => Ok(Some(String::from_utf8_lossy(&value).parse().unwrap_or(0))),
-            Err(Error::Refused(Refusal::NoXattr)) => Ok(None),
+            Ok(_) => Ok(true),
+            Err(Error::Refused(Refusal::NoXattr)) => Ok(false),
             Err(error) => Err(error),
         }
     }

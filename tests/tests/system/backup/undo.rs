@@ -67,6 +67,10 @@ fn a_deleted_volume_comes_back_until_its_retention_ends() {
     wait_for("the retention to end", || shell.json("weft volume list --json").as_array().unwrap().len() == 1);
     shell.fails("weft volume undelete former", "no deleted volume");
     shell.fails("weft mkdir -p /former/dir", "guarded, is deleted");
+
+    shell.run("weft volume create gone --at /left; weft volume delete gone --yes --now");
+    shell.fails("weft mkdir -p /left/dir", "`weft rm PATH` removes the junction");
+    shell.run("weft volume create left; weft mkdir /left/dir");
     shell.run("weft fsck");
 }
 
