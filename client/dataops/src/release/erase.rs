@@ -475,6 +475,13 @@ impl Ledger {
             }
         }
 
+        let pinned: Vec<&str> =
+            plan.holders.iter().filter(|each| each.kind == HolderKind::Pin).map(|each| each.name.as_str()).collect();
+        match Box::pin(pins::name_keepers(&self.fs, &pinned)).await {
+            Ok(lines) => plan.warnings.extend(lines),
+            Err(error) => plan.warnings.push(format!("the releases that keep its pins are not named: {error}")),
+        }
+
         // A deleted volume cannot be examined.
         let volumes = self.fs.client().volumes().await?;
         for kept in volumes.iter().filter(|other| other.space == self.volume.info().space && other.is_retained()) {

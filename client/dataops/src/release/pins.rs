@@ -1,9 +1,11 @@
 //! Takes and ends the snapshots that keep a release's inputs of ordinary files.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use futures::StreamExt;
 use futures::future::LocalBoxFuture;
+use serde::Deserialize;
 use weft_client::fs::{Fs, WalkOptions};
 use weft_client::{Refusal, Snapshot, Volume};
 use weft_core::access::principal::NOBODY;
@@ -17,6 +19,7 @@ use super::ledger::Ledger;
 use super::staging::Staged;
 use super::whereabouts::Volumes;
 use crate::error::{At, Error, Result};
+use crate::locate::{Outage, Route, find_paths};
 use crate::path::{self, name};
 
 const REMEDY: &str = "publish them as a dataset, and name that as the input";
@@ -249,6 +252,46 @@ pub(super) async fn end(ledger: &Ledger, inputs: &[Input], identities: &Identiti
         warnings.push(format!("the snapshot {volume}@{snapshot} was kept ({why}): {remedy}"));
     }
     Ok(warnings)
+}
+
+/// Names the releases that have an input in one of these pins, each given as `VOLUME@SNAPSHOT`.
+pub(super) async fn name_keepers(fs: &Fs, pins: &[&str]) -> Result<Vec<String>> {
+    #[derive(Deserialize)]
+    struct Document {
+        inputs: Vec<Input>,
+    }
+
+    if pins.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut volumes = fs.client().volumes().await?;
+    volumes.retain(|volume| volume.is_live());
+    let ids: BTreeSet<_> = volumes.iter().map(|volume| volume.id).collect();
+    let tops = find_paths(fs, &ids, None, Outage::Tolerated).await?;
+
+    let mut lines = Vec::new();
+    for volume in &volumes {
+        let products = fs.client().products(fs.cred(), volume).await;
+        if let Err(error) = &products {
+            lines.push(format!("releases in volume {} that keep a pin are not named: {error}", volume.name));
+        }
+
+        for product in products.unwrap_or_default() {
+            let Ok(Document { inputs }) = serde_json::from_str(&product.inputs) else { continue };
+            let shown = match tops.get(&volume.id) {
+                Some(top) => top.shown(&Route::parse(&product.path)),
+                None => format!("{}:{}", volume.name, product.path),
+            };
+            let (ledger, version) = path::split(&shown);
+
+            // A pin's name is unique, and its volume may have been renamed.
+            for (_, snapshot) in snapshots(&inputs) {
+                let kept = pins.iter().filter(|pin| pin.rsplit_once('@').is_some_and(|(_, its)| its == snapshot));
+                lines.extend(kept.map(|pin| format!("the pin {pin} keeps an input of the release {ledger}@{version}")));
+            }
+        }
+    }
+    Ok(lines)
 }
 
 enum Unpinned {

@@ -262,4 +262,7 @@ fn an_erasure_names_the_restored_copies_of_its_run_and_repeats_its_siblings() {
         "seq 5 >g; weft dataset publish g /v/a; weft dataset publish g /v/b; weft dataset erase /v/a@1 --reason asked",
     );
     assert!(admin.run("weft dataset erase /v/a@1 --dry-run").contains("/v/b@1"));
+
+    admin.run("weft mkdir /v/raw; weft put g /v/raw/g; weft model publish f /w/pinning --input /v/raw");
+    assert!(admin.run("weft dataset erase /v/b@1 --dry-run 2>&1").contains("an input of the release /w/pinning@1"));
 }
