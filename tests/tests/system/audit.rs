@@ -26,6 +26,7 @@ fn the_trail_names_exactly_the_readers() {
         mkdir rows; printf 'id,amount\\n1,2\\n' >rows/all.csv; weft put rows/all.csv /v/risk/old
         weft dataset publish rows /v/risk/loans; weft dataset publish rows /open/loans; weft snapshot create v@night",
     );
+    admin.fails("weft user add ada --uids '*' --out again", "weft user renew ada");
 
     admin.run(
         "weft --credential cy ls /v/risk/loans/1
