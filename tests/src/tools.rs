@@ -144,7 +144,7 @@ pub fn conda_package_alone(package: &str) -> PathBuf {
 
 fn conda(package: &str, options: &[&str]) -> PathBuf {
     let tools = target_directory().join("tools");
-    let prefix = tools.join(package.replace('=', "-"));
+    let prefix = tools.join(package.replace('=', "-") + &options.concat());
     let complete = prefix.join("complete");
 
     let _alone = alone(&tools);
