@@ -1,5 +1,6 @@
 //! The access that a person may keep after their user is revoked.
 
+use weft_core::access::held_secrets::command_to_add;
 use weft_core::governance::service_users::{manages, may_hold_secret};
 use weft_core::refusal::Refusal;
 use weft_core::site::accounts::is_same_label;
@@ -48,6 +49,8 @@ pub struct RevokedSecrets {
     pub keys: Vec<String>,
     /// The names of the users.
     pub users: Vec<String>,
+    /// The commands that add them again with their files and shares, except for service users.
+    pub additions: Vec<String>,
     /// As in [`IssuedSecrets`].
     pub is_incomplete: bool,
 }
@@ -100,16 +103,8 @@ impl IssuedSecrets {
     }
 }
 
-/// Without its present ids, a user that is added again would get new ones.
 fn replacement(user: &Principal) -> String {
-    let Principal { name, tenant, groups, roles, uids, gids, .. } = user;
-    let mut text = format!("weft user revoke {name}; weft user add {name} --inherit --uids '{uids}' --gids '{gids}'");
-    let tenant = if tenant.0 == 0 { String::new() } else { tenant.0.to_string() };
-    for (flag, value) in [("--tenant", tenant), ("--group", groups.join(",")), ("--role", roles.join(","))] {
-        if !value.is_empty() {
-            text = format!("{text} {flag} {value}");
-        }
-    }
+    let mut text = format!("weft user revoke {}; {}", user.name, command_to_add(user));
 
     // A tenant's administrator gives only the ids that it has.
     if user.tenant.0 != 0 && user.own_uid().is_some() {
@@ -224,6 +219,7 @@ impl Client {
                 self.revoke_user(&user).await?;
                 revoked.users.push(user);
             }
+            revoked.additions.extend(found.additions);
         }
     }
 
@@ -254,6 +250,7 @@ impl Client {
                 if !leavers.contains(&user) {
                     leavers.push(user.clone());
                 }
+                found.additions.extend(others.iter().find(|each| each.name == user).map(|each| command_to_add(each)));
                 found.users.push(user);
             }
         }

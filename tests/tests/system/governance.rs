@@ -529,6 +529,11 @@ fn a_tenants_administrator_manages_the_users_of_that_tenant_only() {
     lena.run("weft user revoke ada");
     let done = each(&lena.json("weft audit --user lena --json"), "action");
     assert_eq!(done, ["user-added", "user-changed", "user-renewed", "access-key-created", "user-revoked"]);
+
+    // She still knows the credentials that she made.
+    lena.run("weft user add tim --out tim");
+    admin.run("weft user revoke lena");
+    admin.fails("weft policy create bonus --read u:tim --write ''", "weft user add tim --inherit --uids");
 }
 
 #[test]

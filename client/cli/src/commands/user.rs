@@ -484,6 +484,11 @@ async fn revoke_with_issued(to: &ConnectArgs, name: &str, json: bool) -> Result<
     )?;
     close(&client).await?;
 
+    if !revoked.additions.is_empty() {
+        let commands = revoked.additions.join("\n  ");
+        output::note(format!("to add those users again with their files and shares:\n  {commands}"));
+    }
+
     let issued = std::mem::take(&mut remaining.issued);
     for warning in [remaining.warnings(name), issued.warnings(name)].concat() {
         output::warning(&Failure::new(warning));

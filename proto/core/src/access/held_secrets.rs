@@ -57,6 +57,19 @@ pub fn check_new_user(view: &dyn View, now: Timestamp, user: &Principal) -> Resu
     compare(view, now, &members(view, None)?, &members(view, Some(new))?)
 }
 
+/// The command that adds a revoked user again with its files and shares. Without its ids, it would get new ones.
+pub fn command_to_add(user: &Principal) -> String {
+    let Principal { name, tenant, groups, roles, uids, gids, .. } = user;
+    let mut text = format!("weft user add {name} --inherit --uids '{uids}' --gids '{gids}'");
+    let tenant = if tenant.0 == 0 { String::new() } else { tenant.0.to_string() };
+    for (flag, value) in [("--tenant", tenant), ("--group", groups.join(",")), ("--role", roles.join(","))] {
+        if !value.is_empty() {
+            text = format!("{text} {flag} {value}");
+        }
+    }
+    text
+}
+
 /// A tenant's user, with its rights in tenant 0.
 #[derive(PartialEq, Eq)]
 struct Member {
@@ -64,6 +77,8 @@ struct Member {
     rights: BTreeSet<Right>,
     /// These end by themselves, so a holder's own grant excuses nothing.
     grants: BTreeSet<Right>,
+    /// A revoked administrator has no rights, but still knows the secrets that she made.
+    is_revoked: bool,
 }
 
 type Members = BTreeMap<PrincipalId, Member>;
@@ -83,9 +98,16 @@ fn members(view: &dyn View, new: Option<Principal>) -> Result<Members, ViewError
     }
     let grants = governance::rules(view)?.grants;
 
-    let live = trust::users(view)?.into_iter().filter(|user| !user.revoked).map(|user| user.principal);
+    let all = trust::users(view)?.into_iter().map(|user| (user.principal, user.revoked));
     let mut members = Members::new();
-    for user in live.chain(new).filter(|user| user.tenant.0 != 0) {
+    for (user, is_revoked) in all.chain(new.map(|user| (user, false))).filter(|(user, _)| user.tenant.0 != 0) {
+        if is_revoked {
+            if is_tenant_admin(&user) {
+                members.insert(user.id, Member { user, rights: BTreeSet::new(), grants: BTreeSet::new(), is_revoked });
+            }
+            continue;
+        }
+
         let mut rights = BTreeSet::new();
         for (rule, list) in &exprs {
             let passed = list.iter().enumerate().filter(|(_, expr)| expr.matches(&user));
@@ -95,7 +117,7 @@ fn members(view: &dyn View, new: Option<Principal>) -> Result<Members, ViewError
         let own = grants.iter().filter(|grant| grant.user == user.id);
         let granted = own.map(|grant| (format!("the cluster's policy {}", grant.policy), 0));
         let grants = granted.filter(|(rule, _)| exprs.contains_key(rule)).collect();
-        members.insert(user.id, Member { user, rights, grants });
+        members.insert(user.id, Member { user, rights, grants, is_revoked });
     }
     Ok(members)
 }
@@ -116,8 +138,14 @@ fn compare(
     for held in held_secrets(view, now, before)? {
         let old = excess(before, &held);
         if let Some((user, (rule, _))) = excess(after, &held).difference(&old).next() {
-            let holder = &before[&held.holder].user.name;
-            first.get_or_insert_with(|| format!("{rule} would admit user {user} and not {holder}"));
+            let holder = &before[&held.holder];
+            let both = if holder.is_revoked { "" } else { "admit both or, " };
+            let name = &holder.user.name;
+            first.get_or_insert_with(|| {
+                format!(
+                    "{rule} would admit user {user} and not {name}, who may have a secret that acts as that user: {both}"
+                )
+            });
             remedies.insert(held.remedy);
         }
     }
@@ -128,10 +156,7 @@ fn compare(
         let rest = named.split_off(MAX_NAMED);
         named.push(format!("and {} more", rest.len()));
     }
-    let why = format!(
-        "{first}, who may have a secret that acts as that user: admit both or, as a cluster administrator, {}",
-        named.join("; ")
-    );
+    let why = format!("{first}as a cluster administrator, {}", named.join("; "));
     Ok(Err(Refusal::Invalid { why }))
 }
 
@@ -156,21 +181,26 @@ fn held_secrets(view: &dyn View, now: Timestamp, members: &Members) -> Result<Ve
     let mut found = Vec::new();
     let mut note = |user: &Principal, secret: String, remedy: String| {
         let names = makers.get(&secret);
-        for Member { user: other, .. } in members.values() {
+        for other in members.values() {
             if may_hold(other, user, names) {
-                found.push(Held { holder: other.id, user: user.id, remedy: remedy.clone() });
+                found.push(Held { holder: other.user.id, user: user.id, remedy: remedy.clone() });
             }
         }
     };
 
-    for Member { user, .. } in members.values() {
+    let live = || members.values().filter(|member| !member.is_revoked).map(|member| &member.user);
+    for user in live() {
         let name = &user.name;
-        let remedy = format!("run `weft user revoke {name}` and add that user again");
+        let remedy = if user.is_service() || user.is_federated() {
+            format!("run `weft user revoke {name}` and add that user again")
+        } else {
+            format!("run `weft user revoke {name}; {}`", command_to_add(user))
+        };
         note(user, format!("user {name} ({})", user.id), remedy);
     }
 
     for key in access_keys::all(view)? {
-        let Some(owner) = members.get(&key.user) else { continue };
+        let Some(owner) = members.get(&key.user).filter(|owner| !owner.is_revoked) else { continue };
         let terms = key_terms::of(view, key.id)?;
         if !terms.is_session && !terms.has_expired(now.secs) {
             let id = format!("WEFT{:016X}", key.id);
@@ -180,7 +210,7 @@ fn held_secrets(view: &dyn View, now: Timestamp, members: &Members) -> Result<Ve
 
     // An administrator may have made herself a gateway.
     let editors = audit::user_editors(view)?;
-    for Member { user, .. } in members.values() {
+    for user in live() {
         if is_gateway(user) && editors.get(&user.name) == Some(&user.name) {
             let remedy = format!("remove or confirm the role gateway with `weft user set {}`", user.name);
             found.push(Held { holder: user.id, user: user.id, remedy });
@@ -190,7 +220,8 @@ fn held_secrets(view: &dyn View, now: Timestamp, members: &Members) -> Result<Ve
 }
 
 /// Whether `other` may have made a secret of `user` as an administrator. A gateway acts as its users by design.
-fn may_hold(other: &Principal, user: &Principal, makers: Option<&BTreeSet<String>>) -> bool {
+fn may_hold(member: &Member, user: &Principal, makers: Option<&BTreeSet<String>>) -> bool {
+    let other = &member.user;
     if other.tenant != user.tenant || other.id == user.id || is_gateway(other) {
         return false;
     }
@@ -199,6 +230,6 @@ fn may_hold(other: &Principal, user: &Principal, makers: Option<&BTreeSet<String
         // She may have lost the role since. Only a service user's secrets are made without it.
         Some(names) => names.contains(&other.name) && (other.is_admin() || !user.is_service()),
         // The trail does not reach back that far.
-        None => is_tenant_admin(other),
+        None => is_tenant_admin(other) && !member.is_revoked,
     }
 }
