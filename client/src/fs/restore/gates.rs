@@ -12,7 +12,8 @@ use super::Job;
 use super::attributes::{admits_more_readers, principals, reading_rights};
 use crate::Result;
 
-const REOPENED: &str = "a directory above it has been recreated, and would show it to users whom the snapshot's keeps out: restrict that directory, or choose a place with --to";
+const REOPENED: &str = "a directory above it has been recreated with another owner or wider permissions, and may show it \
+    to more users: restrict that directory, or choose a place with --to, which may be the same path";
 
 /// A directory on the way to restored entries.
 pub(super) struct Gate {
