@@ -201,13 +201,15 @@ def test_a_gateway_leaves_the_path_of_a_deleted_volume_free(tmp_path):
 
 
 def test_a_topic_that_a_restored_copy_may_lack_starts_above_its_former_offsets():
-    with Gateway() as gateway:
+    weft("volume", "create", "whole")
+    streams = ("--streams", "/whole/streams")
+    with Gateway(*streams) as gateway:
         assert send(gateway.config, "before", ["v"]) == [0]
         weft("cluster", "skip-numbers")
         assert send(gateway.config, "after", ["v"])[0] >= 2**28
-        weft("stream", "create", "new")
+        weft("stream", "create", "new", *streams)
         assert send(gateway.config, "new", ["v"])[0] >= 2**28
-        weft("stream", "create", "dense", "--set", "failover.skip.offsets=false")
+        weft("stream", "create", "dense", "--set", "failover.skip.offsets=false", *streams)
         assert send(gateway.config, "dense", ["v"]) == [0]
 
 
