@@ -68,7 +68,7 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
 
     // The successor's revocations count too.
     shell.run(&format!("cp whole {damaged}"));
-    there.run("weft snapshot create w@s; weft share /w --with others --remove");
+    there.run("weft share /w --with others --remove");
     there.run(&format!("weft key revoke {kept}; weft policy attach risk /w; weft backup create $REPO"));
     let third = cluster.start_beside();
     let last = with_repository(third.shell(), cluster.directory());

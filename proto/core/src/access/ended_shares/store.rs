@@ -31,13 +31,9 @@ pub(crate) const REPEATED: &[u8] = b"..";
 /// In the place of rights: a [passage](super::passages) was closed, which limits no share.
 const CLOSED_PASSAGE: u8 = 0x80;
 
-/// Records a change of an access ACL. `entry` is the inode's name, or empty.
+/// Records a change of an access ACL, also in a volume without snapshots, since a backup may have an older state.
+/// `entry` is the inode's name, or empty.
 pub(crate) fn record(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, new: &Acl) -> Result<(), Fail> {
-    // Without a snapshot, no older state exists.
-    if tx.head.epoch.0 <= 1 {
-        return Ok(());
-    }
-
     let space = tx.head.space;
     let birth = Birth { ino, time: before.btime };
     let old = access_acl(before);
