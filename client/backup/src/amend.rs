@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use weft_core::access::Who;
 use weft_core::access::ended_shares::EndedShares;
 use weft_core::governance::erasures::Erasure;
 use weft_core::ids::{SiteId, SpaceId};
@@ -325,11 +326,12 @@ impl Amender {
         let Some(later) = later.filter(|later| !later.is_empty()) else { return Ok(()) };
         let earlier = self.image.ask(space, |view| EndedShares::read(view, space))?;
 
-        for (name, id) in later.since(&earlier) {
+        for (id, path, who) in later.since(&earlier) {
             // A later clone may have taken the place of any volume of the space.
             let volumes = self.image.volumes().iter().filter(|volume| volume.space == space);
-            if let Some(volume) = volumes.min_by_key(|volume| Some(volume.id) != id) {
-                self.amended.reopened.insert(format!("a share of {name} was ended in volume {}", volume.name));
+            if let Some(volume) = volumes.min_by_key(|volume| volume.id != id) {
+                let change = format!("a share of {path} was ended in volume {} for {}", volume.name, holder(who));
+                self.amended.reopened.insert(change);
             }
         }
         Ok(())
@@ -437,6 +439,16 @@ impl Amender {
         };
         let text = String::from_utf8_lossy(&start);
         Ok(text.find("sha256:").is_some_and(|at| text[at..].starts_with(digest)))
+    }
+}
+
+fn holder(who: Who) -> String {
+    match who {
+        Who::User(uid) => format!("uid {uid}"),
+        Who::Group(gid) => format!("gid {gid}"),
+        Who::Others => "others".to_string(),
+        Who::OwningGroup => "the owning group".to_string(),
+        Who::Owner | Who::Mask => "all but the owner".to_string(),
     }
 }
 

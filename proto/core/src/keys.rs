@@ -366,6 +366,16 @@ pub(crate) fn last_ended(space: SpaceId) -> Bytes {
     Key::of(GUARDS).u64(space.0).u8(14).done()
 }
 
+/// The removals of shares that began at an inode.
+pub(crate) fn ended_top(space: SpaceId, volume: VolumeId, inode: Birth) -> Bytes {
+    let tops = Key::of(GUARDS).u64(space.0).u8(16);
+    tops.u64(volume.0).u64(inode.ino.0).u64(inode.time.secs as u64).u32(inode.time.nanos).done()
+}
+
+pub(crate) fn ended_tops(space: SpaceId) -> KeyRange {
+    prefixed(&Key::of(GUARDS).u64(space.0).u8(16).done())
+}
+
 /// The name of an inode with [`ended_shares`], by a hash of its place.
 pub(crate) fn unshared_entry(space: SpaceId, dir: u64, inode: Birth) -> Bytes {
     Key::of(GUARDS)

@@ -9,7 +9,6 @@ use bytes::Bytes;
 
 use super::Part;
 use super::adopt::FIRST_ADMIN;
-use crate::access::ended_shares::EndedShares;
 use crate::access::guard::split;
 use crate::access::principal::ADMIN;
 use crate::governance::erasures::Erasure;
@@ -256,8 +255,8 @@ pub fn amending_keys(space: SpaceId) -> Vec<Range<Bytes>> {
     if space != Part::Cluster.space() {
         let restrictions = keys::restriction_summary(space)..keys::restriction_change(space, u64::MAX);
         let only = |key: Bytes| key.clone()..Bytes::from([&key[..], &[0_u8][..]].concat());
-        let [root, names] = EndedShares::keys(space);
-        return vec![only(keys::bindings(space)), restrictions, only(keys::foreign_policies(space)), root, names];
+        let foreign = only(keys::foreign_policies(space));
+        return vec![only(keys::bindings(space)), restrictions, foreign, keys::ended_tops(space)];
     }
 
     let samples = [

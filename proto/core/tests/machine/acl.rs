@@ -1,6 +1,7 @@
 //! ACLs, the umask and `O_TMPFILE`, with one test per rule.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use weft_core::access::ended_shares::EndedShares;
 use weft_core::access::{Acl, Who};
 use weft_core::entry::{Caller, Cred};
 use weft_core::ids::{ClientId, Ino};
@@ -13,7 +14,7 @@ use weft_core::namespace::query::{Answer, Query};
 use weft_core::namespace::step::Step;
 use weft_core::refusal::{Refusal, errno};
 
-use crate::machine::group::{Group, VOLUME, name};
+use crate::machine::group::{Group, SPACE, VOLUME, name};
 
 const ACCESS: &str = "system.posix_acl_access";
 const DEFAULT: &str = "system.posix_acl_default";
@@ -216,4 +217,40 @@ fn the_owner_of_a_tree_swaps_a_colleagues_acl_within_its_own_rights() {
     assert_eq!(group.ask_as(OWNER, grant(Who::Others, 4)), Err(Refusal::NotPermitted));
     group.ask_as(OWNER, grant(Who::Group(9), 4)).unwrap();
     assert_eq!(group.ask_as(FRIEND, grant(Who::Group(8), 4)), Err(Refusal::Changed));
+}
+
+#[test]
+fn a_later_image_names_the_top_of_each_removal_of_a_share() {
+    let mut group = Group::new();
+    let Ok(Outcome::Created { attr, .. }) = group.ask(Op::Mkdir { parent: Ino::ROOT, name: name("d"), mode: 0o755 })
+    else {
+        panic!("no directory");
+    };
+    let dir = attr.ino;
+    let Ok(Outcome::Created { attr, .. }) =
+        group.ask(Op::Create { parent: dir, name: name("f"), mode: 0o644, exclusive: true })
+    else {
+        panic!("no file");
+    };
+    let tree = [(Ino::ROOT, ""), (dir, "d"), (attr.ino, "f")];
+
+    // Changes the tree from a depth down, and returns the paths whose shares that has ended.
+    let mut share = |depth: usize, rights: Option<u8>| {
+        let earlier = EndedShares::read(&group.records, SPACE).unwrap();
+        for (ino, entry) in &tree[depth..] {
+            let attr = group.attr(*ino);
+            let old = attr.acl.unwrap_or_else(|| Acl::from_mode(attr.mode));
+            let new = old.clone().with_entry(Who::Group(9), rights).to_value();
+            let entry = Bytes::copy_from_slice(entry.as_bytes());
+            group.ask(Op::SwapAcl { ino: *ino, entry, is_default: false, old: old.to_value(), new }).unwrap();
+        }
+        let ended = EndedShares::read(&group.records, SPACE).unwrap().since(&earlier);
+        Vec::from_iter(ended.into_iter().filter(|(_, _, who)| *who == Who::Group(9)).map(|(_, path, _)| path))
+    };
+
+    for (depth, top) in [(0, "/"), (1, "/d"), (2, "/d/f"), (1, "/d"), (0, "/")] {
+        assert!(share(depth, Some(7)).is_empty());
+        assert_eq!(share(depth, Some(5)), [top]);
+        assert_eq!(share(depth, None), [top]);
+    }
 }

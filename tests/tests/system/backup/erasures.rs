@@ -81,7 +81,7 @@ fn an_older_backup_gets_the_erasures_and_revocations_of_the_newest() {
     shell.run(&format!("weft backup get $REPO {newer} /w forked --other-clusters ignore"));
 
     last.fails(&restore, "policy risk was attached to / in volume w");
-    last.fails(&restore, "a share of / was ended in volume w");
+    last.fails(&restore, "a share of / was ended in volume w for others");
     assert_eq!(last.json(&format!("{restore} --older-policies --json"))["later"]["revoked_keys"], 2);
 }
 

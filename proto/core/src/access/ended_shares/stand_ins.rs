@@ -126,7 +126,7 @@ fn buckets(view: &dyn View, volume: VolumeId, epoch: Option<Epoch>, ino: Ino, in
 }
 
 /// A directory's path in its volume or snapshot. No index has the names of files, so theirs is the parent's, with a slash.
-fn place(
+pub(super) fn place(
     view: &dyn View,
     volume: VolumeId,
     epoch: Option<Epoch>,

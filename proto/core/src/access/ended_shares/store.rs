@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{access_acl, chain, is_named, named, rights_of, stand_ins};
+use super::{access_acl, chain, is_named, named, rights_of, stand_ins, tops};
 use crate::access::{Acl, EXECUTE, READ, WRITE, Who};
 use crate::governance::hints::Birth;
 use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
@@ -31,17 +31,25 @@ pub(crate) const REPEATED: &[u8] = b"..";
 /// In the place of rights: a [passage](super::passages) was closed, which limits no share.
 const CLOSED_PASSAGE: u8 = 0x80;
 
-/// Records a change of an access ACL, also in a volume without snapshots, since a backup may have an older state.
-/// `entry` is the inode's name, or empty.
+/// Records a change of an access ACL. `entry` is the inode's name, or empty.
 pub(crate) fn record(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, new: &Acl) -> Result<(), Fail> {
+    let old = access_acl(before);
+    let lost = lost_rights(&old, new);
+    if entry != REPEATED {
+        tops::note(tx, ino, entry, &lost)?;
+    }
+
+    // Without a snapshot, only a backup has an older state.
+    if tx.head.epoch.0 <= 1 {
+        return Ok(());
+    }
+
     let space = tx.head.space;
     let birth = Birth { ino, time: before.btime };
-    let old = access_acl(before);
     let (mut record, mut passages) = parts(stored(&tx.out, space, birth)?);
     let closed = named(&old).filter(|who| old.rights(*who) == Some(EXECUTE) && new.rights(*who).unwrap_or(0) == 0);
     passages.extend(closed.map(|who| ((who, tx.volume), CLOSED_PASSAGE)));
 
-    let lost = lost_rights(&old, new);
     let entries: Vec<Who> = record.keys().map(|(who, _)| *who).chain(lost.keys().copied()).collect();
     if entries.is_empty() && passages.is_empty() {
         return Ok(());
@@ -110,7 +118,7 @@ fn stored(view: &dyn View, space: SpaceId, inode: Birth) -> Result<Stored, ViewE
 }
 
 /// The shares and the passages.
-pub(super) fn parts(stored: Stored) -> (Record, Record) {
+fn parts(stored: Stored) -> (Record, Record) {
     stored.into_iter().partition(|(_, rights)| *rights != CLOSED_PASSAGE)
 }
 

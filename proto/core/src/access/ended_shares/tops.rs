@@ -1,50 +1,95 @@
-//! Compares the ended shares of two images of a space, at the inodes where the removals began.
+//! Records where and when shares have ended, so that a later backup tells what an earlier one would reopen.
+//!
+//! A removal has one record, at its *top*. Each loss of rights changes a record, also in a volume without snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{ControlFlow, Range};
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::store::{self, Record};
+use super::{access_acl, chain, rights_of, stand_ins};
+use crate::access::Who;
 use crate::governance::hints::Birth;
 use crate::ids::{Ino, SpaceId, VolumeId};
-use crate::name::Name;
+use crate::limits::MAX_NAME;
+use crate::namespace::fail::Fail;
+use crate::namespace::inode::{Inode, Kind};
 use crate::namespace::records;
+use crate::namespace::tx::Tx;
+use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 use crate::{codec, keys};
 
-/// The name and the record of each such inode. The root has no birth here.
-pub struct EndedShares(BTreeMap<Option<Birth>, (String, Record)>);
+/// The volume and path of a top, and when each entry last lost rights there or below.
+type Top = ((VolumeId, String), Vec<(Who, Timestamp)>);
 
-impl EndedShares {
-    /// The records that name the inodes. The others are too many to copy: a removal writes one for each file.
-    pub(crate) fn keys(space: SpaceId) -> [Range<Bytes>; 2] {
-        let first = |ino| keys::ended_shares(space, Birth { ino, ..Birth::default() });
-        let names = keys::unshared_entries(space, 0).start..keys::unshared_entries(space, u64::MAX).end;
-        [first(Ino::ROOT)..first(Ino(Ino::ROOT.0 + 1)), names]
+/// Notes that an inode loses these rights. `entry` is its name, or empty.
+pub(super) fn note(tx: &mut Tx<'_>, ino: Ino, entry: &[u8], lost: &BTreeMap<Who, u8>) -> Result<(), Fail> {
+    if lost.is_empty() {
+        return Ok(());
     }
 
+    let chain = chain(&tx.out, tx.volume, ino)?;
+    let (birth, inode) = &chain[0];
+    for (&who, &rights) in lost {
+        let (top, (place, times)) = match removal_above(tx, &chain, who, rights)? {
+            Some(found) => found,
+            None => {
+                let times = read(tx, *birth)?.map(|(_, times)| times).unwrap_or_default();
+                (*birth, ((tx.volume, path(tx, ino, inode, entry)?), times))
+            }
+        };
+
+        let mut times = BTreeMap::from_iter(times);
+        times.insert(who, tx.now);
+        let record: Top = (place, Vec::from_iter(times));
+        tx.out.put(keys::ended_top(tx.head.space, tx.volume, top), codec::encode(&record));
+    }
+    Ok(())
+}
+
+/// The top of the removal that has reached a chain's first inode. One that is older than the inode's last change may
+/// have ended another share.
+fn removal_above(tx: &Tx<'_>, chain: &[(Birth, Inode)], who: Who, rights: u8) -> Result<Option<(Birth, Top)>, Fail> {
+    let changed = chain[0].1.ctime;
+    let closed = chain[1..].iter().take_while(|(_, dir)| rights_of(&access_acl(dir), who) & rights == 0);
+    for (birth, _) in closed {
+        if let Some(top) = read(tx, *birth)?
+            && top.1.iter().any(|&(entry, time)| entry == who && time >= changed)
+        {
+            return Ok(Some((*birth, top)));
+        }
+    }
+    Ok(None)
+}
+
+fn read(tx: &Tx<'_>, inode: Birth) -> Result<Option<Top>, ViewError> {
+    records::get(&tx.out, &keys::ended_top(tx.head.space, tx.volume, inode))
+}
+
+fn path(tx: &Tx<'_>, ino: Ino, inode: &Inode, entry: &[u8]) -> Result<String, ViewError> {
+    let place = stand_ins::place(tx.group, tx.volume, None, ino, inode)?;
+    Ok(match inode.kind {
+        Kind::Directory if place.is_empty() => "/".to_string(),
+        Kind::Directory => place,
+        _ => format!("{place}{}", String::from_utf8_lossy(&entry[..entry.len().min(MAX_NAME)])),
+    })
+}
+
+/// The removals of shares in one image of a space.
+pub struct EndedShares(BTreeMap<Bytes, Top>);
+
+impl EndedShares {
     /// Reads those of a space.
     ///
     /// # Errors
     /// A record cannot be read.
     pub fn read(view: &dyn View, space: SpaceId) -> Result<EndedShares, ViewError> {
-        let [root, names] = EndedShares::keys(space);
         let mut all = BTreeMap::new();
-        records::scan(view, root, |key, value| {
-            let stored = codec::decode(value).map_err(|err| records::damaged(key, &err))?;
-            all.insert(None, ("/".to_string(), store::parts(stored).0));
+        records::scan(view, keys::ended_tops(space), |key, value| {
+            all.insert(Bytes::copy_from_slice(key), codec::decode(value).map_err(|err| records::damaged(key, &err))?);
             Ok(ControlFlow::Continue(()))
         })?;
-
-        let mut named: Vec<(Name, Birth)> = Vec::new();
-        records::scan(view, names, |key, value| {
-            named.push(codec::decode(value).map_err(|err| records::damaged(key, &err))?);
-            Ok(ControlFlow::Continue(()))
-        })?;
-        for (name, birth) in named {
-            all.insert(Some(birth), (name.to_string(), store::read(view, space, birth)?));
-        }
         Ok(EndedShares(all))
     }
 
@@ -53,43 +98,14 @@ impl EndedShares {
         self.0.is_empty()
     }
 
-    /// The names of the inodes that have lost rights since an earlier image, each with its volume if that is known.
-    pub fn since(&self, earlier: &EndedShares) -> BTreeSet<(String, Option<VolumeId>)> {
+    /// The volume, path and entry of each share that has ended since an earlier image.
+    pub fn since(&self, earlier: &EndedShares) -> BTreeSet<(VolumeId, String, Who)> {
         let mut ended = BTreeSet::new();
-        for (inode, (name, record)) in &self.0 {
-            let before = earlier.0.get(inode).map(|(_, record)| record);
-            if inode.is_some() && before.is_none() && record.is_empty() {
-                ended.insert((name.clone(), None));
-            }
-            for (entry, limit) in record {
-                if before.and_then(|before| before.get(entry)).is_none_or(|rights| *rights & !*limit != 0) {
-                    ended.insert((name.clone(), Some(entry.1)));
-                }
-            }
+        for (key, ((volume, path), times)) in &self.0 {
+            let known = earlier.0.get(key).map_or(&[][..], |(_, times)| times.as_slice());
+            let later = times.iter().filter(|loss| !known.contains(loss));
+            ended.extend(later.map(|(who, _)| (*volume, path.clone(), *who)));
         }
         ended
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::access::{READ, Who};
-
-    #[test]
-    fn only_the_shares_that_have_ended_since_are_listed() {
-        let space = SpaceId(1);
-        let with = |limits: &[u8]| {
-            let key = keys::ended_shares(space, Birth { ino: Ino::ROOT, ..Birth::default() });
-            let value = |limit: u8| codec::encode(&vec![((Who::Group(7), VolumeId(2)), limit)]);
-            let view: BTreeMap<Bytes, Bytes> = limits.iter().map(|limit| (key.clone(), value(*limit))).collect();
-            EndedShares::read(&view, space).unwrap()
-        };
-
-        let root = BTreeSet::from([("/".to_string(), Some(VolumeId(2)))]);
-        assert_eq!(with(&[0]).since(&with(&[])), root);
-        assert_eq!(with(&[0]).since(&with(&[READ])), root);
-        assert!(with(&[0]).since(&with(&[0])).is_empty());
-        assert!(with(&[READ]).since(&with(&[0])).is_empty());
     }
 }
