@@ -165,7 +165,8 @@ def check_failures():
 
     secrets = kubectl("get", "secret", "weft-secrets", "weft-tls", "-o", "jsonpath={..data}")
     is_updated()
-    helm("upgrade", "--set=node.settings.repair_after_s=20min")
+    # The chart refuses while a survivor is unready.
+    wait_for("the upgrade", lambda: helm("upgrade", "--set=node.settings.repair_after_s=20min"))
     wait_for("a rolling update", is_updated)
     assert secrets == kubectl("get", "secret", "weft-secrets", "weft-tls", "-o", "jsonpath={..data}")
     check_file()
