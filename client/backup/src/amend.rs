@@ -13,7 +13,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use weft_core::access::Who;
 use weft_core::access::ended_shares::EndedShares;
 use weft_core::governance::erasures::Erasure;
 use weft_core::ids::{SiteId, SpaceId};
@@ -32,6 +31,7 @@ use crate::format::Manifest;
 use crate::get::image::Image;
 use crate::history::Made;
 use crate::index::Index;
+use crate::reopened;
 use crate::repository::{Backup, Repository};
 use crate::transfer::{OtherClusters, Transfer, wait};
 
@@ -91,6 +91,8 @@ struct Later {
     level: FeatureLevel,
     /// The cluster state, and the spaces whose restrictions it has.
     spaces: BTreeSet<SpaceId>,
+    /// The spaces of its volumes, without those that are being purged.
+    remaining: BTreeSet<SpaceId>,
     has_evidence: bool,
     /// The name of its cluster, if that may be a test or has forked earlier, and the user has not chosen.
     undecided: Option<String>,
@@ -146,6 +148,12 @@ impl Amender {
                 branch: (cluster.site, manifest.term, manifest.skip),
                 level: cluster.level,
                 spaces,
+                remaining: cluster
+                    .volumes
+                    .iter()
+                    .filter(|it| !it.deleting || it.is_retained())
+                    .map(|it| it.space)
+                    .collect(),
                 has_evidence,
                 undecided: needs_choice.then_some(cluster.name),
             });
@@ -317,23 +325,22 @@ impl Amender {
             amend::restrict(out, space, &list)
         });
         let compared = amended.and_then(|()| self.note_attached(space, &attached));
-        let compared = compared.and_then(|()| self.note_ended(space, ended.as_ref()));
+        let compared = compared.and_then(|()| match ended {
+            Some(ended) => self.note_reopened(later, |image, later| reopened::by_records(image, space, &ended, later)),
+            None => Ok(()),
+        });
         self.close_if_damaged(compared)
     }
 
-    /// Notes those of a later backup's ended shares that had not ended in this one.
-    fn note_ended(&mut self, space: SpaceId, later: Option<&EndedShares>) -> Result<()> {
-        let Some(later) = later.filter(|later| !later.is_empty()) else { return Ok(()) };
-        let earlier = self.image.ask(space, |view| EndedShares::read(view, space))?;
-
-        for (id, path, who) in later.since(&earlier) {
-            // A later clone may have taken the place of any volume of the space.
-            let volumes = self.image.volumes().iter().filter(|volume| volume.space == space);
-            if let Some(volume) = volumes.min_by_key(|volume| volume.id != id) {
-                let change = format!("a share of {path} was ended in volume {} for {}", volume.name, holder(who));
-                self.amended.reopened.insert(change);
-            }
-        }
+    /// Notes the changes that a search finds in this backup. It gets the later one too, if that opens.
+    fn note_reopened(
+        &mut self,
+        later: &Later,
+        search: impl FnOnce(&Image, Option<&Image>) -> Result<Vec<String>>,
+    ) -> Result<()> {
+        let is_open = self.open(later).is_ok();
+        let found = search(&self.image, self.opened.as_ref().filter(|_| is_open).map(|(_, image)| image))?;
+        self.amended.reopened.extend(found);
         Ok(())
     }
 
@@ -352,8 +359,7 @@ impl Amender {
         for Attached { policy, slot, path, .. } in later.difference(&earlier) {
             let volume = self.image.volumes().iter().find(|volume| volume.space == space && volume.slot == *slot);
             if let Some(volume) = volume {
-                let change = format!("policy {policy} was attached to /{path} in volume {}", volume.name);
-                self.amended.reopened.insert(change);
+                self.amended.reopened.insert(reopened::attached(policy, path, volume));
             }
         }
         Ok(())
@@ -366,6 +372,9 @@ impl Amender {
             self.image.amend(space, |out| state.revoke(out, &mut self.amended.withdrawn))?;
             let tightened = self.image.ask(space, |view| state.tightened(view))?;
             self.amended.reopened.extend(tightened.iter().map(|policy| format!("policy {policy} got other rules")));
+            if self.backup.cluster.has_users && later.level >= FeatureLevel::REFERENCES {
+                self.note_reopened(later, |image, opened| reopened::by_audit_trail(image, &later.remaining, opened))?;
+            }
         }
 
         let mut result = Ok(());
@@ -439,16 +448,6 @@ impl Amender {
         };
         let text = String::from_utf8_lossy(&start);
         Ok(text.find("sha256:").is_some_and(|at| text[at..].starts_with(digest)))
-    }
-}
-
-fn holder(who: Who) -> String {
-    match who {
-        Who::User(uid) => format!("uid {uid}"),
-        Who::Group(gid) => format!("gid {gid}"),
-        Who::Others => "others".to_string(),
-        Who::OwningGroup => "the owning group".to_string(),
-        Who::Owner | Who::Mask => "all but the owner".to_string(),
     }
 }
 

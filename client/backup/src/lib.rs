@@ -45,6 +45,7 @@ mod merged;
 mod pack;
 mod pages;
 mod prune;
+mod reopened;
 mod repository;
 mod restore;
 mod retention;

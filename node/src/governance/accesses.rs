@@ -280,6 +280,7 @@ pub(super) fn share_note(op: &Op) -> Option<Note> {
         let access = match new.effective(who).unwrap_or(0) {
             0 => "nothing",
             rights if rights & WRITE != 0 => "write",
+            rights if rights & READ != 0 && old.effective(who).unwrap_or(0) & WRITE != 0 => "only read",
             rights if rights & READ != 0 => "read",
             _ => "passage",
         };

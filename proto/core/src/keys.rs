@@ -366,7 +366,7 @@ pub(crate) fn last_ended(space: SpaceId) -> Bytes {
     Key::of(GUARDS).u64(space.0).u8(14).done()
 }
 
-/// The removals of shares that began at an inode.
+/// When an inode was last closed to others.
 pub(crate) fn ended_top(space: SpaceId, volume: VolumeId, inode: Birth) -> Bytes {
     let tops = Key::of(GUARDS).u64(space.0).u8(16);
     tops.u64(volume.0).u64(inode.ino.0).u64(inode.time.secs as u64).u32(inode.time.nanos).done()
@@ -374,6 +374,20 @@ pub(crate) fn ended_top(space: SpaceId, volume: VolumeId, inode: Birth) -> Bytes
 
 pub(crate) fn ended_tops(space: SpaceId) -> KeyRange {
     prefixed(&Key::of(GUARDS).u64(space.0).u8(16).done())
+}
+
+/// The inode number in an [`ended_top`].
+pub(crate) fn ended_top_ino(key: &[u8]) -> Option<Ino> {
+    key.last_chunk::<20>()?.first_chunk().map(|ino| Ino(u64::from_be_bytes(*ino)))
+}
+
+/// When a user or a group last lost a share in a space.
+pub(crate) fn ended_holder(space: SpaceId, is_group: bool, id: u32) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(17).u8(is_group.into()).u32(id).done()
+}
+
+pub(crate) fn ended_holders(space: SpaceId) -> KeyRange {
+    prefixed(&Key::of(GUARDS).u64(space.0).u8(17).done())
 }
 
 /// The name of an inode with [`ended_shares`], by a hash of its place.

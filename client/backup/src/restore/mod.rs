@@ -104,7 +104,8 @@ impl Repository {
             let changes: Vec<&str> = amended.reopened.iter().map(String::as_str).collect();
             return Err(Error::Invalid(format!(
                 "backup {id} would open data that was closed later: {}. Restore a later backup, or add \
-                 --older-policies and repeat these changes before users get access",
+                 --older-policies and repeat these changes before users get access. End each listed share with \
+                 `weft share --remove`, also a reduced one, and then share anew what should remain",
                 changes.join("; ").escape_debug()
             )));
         }

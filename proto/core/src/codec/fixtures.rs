@@ -253,7 +253,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         promotion_epoch(volume) ended_epochs(space, Birth { ino, time: Timestamp { secs: 7, nanos: 8 } })
         restored_original(space, Birth { ino, time: Timestamp { secs: 7, nanos: 8 } })
         last_ended(space) unshared_copies(space, Birth { ino, time: Timestamp { secs: 7, nanos: 8 } })
-        ended_top(space, volume, Birth { ino, time: Timestamp { secs: 7, nanos: 8 } })
+        ended_top(space, volume, Birth { ino, time: Timestamp { secs: 7, nanos: 8 } }) ended_holder(space, true, 7)
         site_removed() site_key_terms(7) site_account(tenant, "issuer", "subject") unneeded(space, chunk)
         site_secret_holders(user) site_job_binding(7) site_secret(7)
         fence(volume) site_promotion(volume) site_slot_swap(space, 7) snapshot_hold(volume, epoch, &[7])

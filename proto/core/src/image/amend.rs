@@ -256,7 +256,13 @@ pub fn amending_keys(space: SpaceId) -> Vec<Range<Bytes>> {
         let restrictions = keys::restriction_summary(space)..keys::restriction_change(space, u64::MAX);
         let only = |key: Bytes| key.clone()..Bytes::from([&key[..], &[0_u8][..]].concat());
         let foreign = only(keys::foreign_policies(space));
-        return vec![only(keys::bindings(space)), restrictions, foreign, keys::ended_tops(space)];
+        return vec![
+            only(keys::bindings(space)),
+            restrictions,
+            foreign,
+            keys::ended_tops(space),
+            keys::ended_holders(space),
+        ];
     }
 
     let samples = [

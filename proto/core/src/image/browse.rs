@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 
+use crate::governance::hints::Birth;
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::keys;
 use crate::name::Name;
@@ -40,6 +41,12 @@ impl Tree {
     /// An inode that an entry names.
     pub fn inode(self, view: &dyn View, ino: Ino) -> Result<Inode, ViewError> {
         records::named_inode(&self.layers(view)?, self.volume, ino)
+    }
+
+    /// The inode with this birth, unless it has been deleted.
+    pub fn find(self, view: &dyn View, birth: Birth) -> Result<Option<Inode>, ViewError> {
+        let inode = records::inode_if(&self.layers(view)?, self.volume, birth.ino)?;
+        Ok(inode.filter(|inode| inode.btime == birth.time && inode.nlink > 0))
     }
 
     /// A directory's entry.

@@ -220,7 +220,7 @@ fn the_owner_of_a_tree_swaps_a_colleagues_acl_within_its_own_rights() {
 }
 
 #[test]
-fn a_later_image_names_the_top_of_each_removal_of_a_share() {
+fn a_later_image_tells_who_has_lost_rights() {
     let mut group = Group::new();
     let Ok(Outcome::Created { attr, .. }) = group.ask(Op::Mkdir { parent: Ino::ROOT, name: name("d"), mode: 0o755 })
     else {
@@ -234,23 +234,22 @@ fn a_later_image_names_the_top_of_each_removal_of_a_share() {
     };
     let tree = [(Ino::ROOT, ""), (dir, "d"), (attr.ino, "f")];
 
-    // Changes the tree from a depth down, and returns the paths whose shares that has ended.
-    let mut share = |depth: usize, rights: Option<u8>| {
+    let mut share = |nth: usize, who: Who, rights: Option<u8>| {
         let earlier = EndedShares::read(&group.records, SPACE).unwrap();
-        for (ino, entry) in &tree[depth..] {
-            let attr = group.attr(*ino);
-            let old = attr.acl.unwrap_or_else(|| Acl::from_mode(attr.mode));
-            let new = old.clone().with_entry(Who::Group(9), rights).to_value();
-            let entry = Bytes::copy_from_slice(entry.as_bytes());
-            group.ask(Op::SwapAcl { ino: *ino, entry, is_default: false, old: old.to_value(), new }).unwrap();
-        }
-        let ended = EndedShares::read(&group.records, SPACE).unwrap().since(&earlier);
-        Vec::from_iter(ended.into_iter().filter(|(_, _, who)| *who == Who::Group(9)).map(|(_, path, _)| path))
+        let (ino, entry) = tree[nth];
+        let attr = group.attr(ino);
+        let old = attr.acl.unwrap_or_else(|| Acl::from_mode(attr.mode));
+        let new = old.clone().with_entry(who, rights).to_value();
+        let entry = Bytes::copy_from_slice(entry.as_bytes());
+        group.ask(Op::SwapAcl { ino, entry, is_default: false, old: old.to_value(), new }).unwrap();
+        Vec::from_iter(EndedShares::read(&group.records, SPACE).unwrap().since(&earlier))
     };
 
-    for (depth, top) in [(0, "/"), (1, "/d"), (2, "/d/f"), (1, "/d"), (0, "/")] {
-        assert!(share(depth, Some(7)).is_empty());
-        assert_eq!(share(depth, Some(5)), [top]);
-        assert_eq!(share(depth, None), [top]);
+    for (nth, path) in ["/", "/d", "/d/f"].into_iter().enumerate() {
+        let anywhere = [(Who::Group(9), Ino::ROOT, "/".to_string())];
+        assert!(share(nth, Who::Group(9), Some(7)).is_empty());
+        assert_eq!(share(nth, Who::Group(9), Some(5)), anywhere);
+        assert_eq!(share(nth, Who::Group(9), None), anywhere);
+        assert_eq!(share(nth, Who::Others, Some(0)), [(Who::Others, tree[nth].0, path.to_string())]);
     }
 }

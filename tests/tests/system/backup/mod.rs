@@ -1,6 +1,7 @@
 //! Backups, standbys, and the undoing of mistakes.
 
 mod damage;
+mod ended_shares;
 mod erasures;
 mod handover;
 pub(crate) mod inventory;

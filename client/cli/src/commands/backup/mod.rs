@@ -23,7 +23,7 @@ use crate::{human, output};
 const AFTER_AMENDMENT: &str = "\
 other access keys work as before; each user needs a new credential: weft user renew NAME --out FILE, or weft login
 the rules and paths of policies are those of the restored backup, and mirrors are paused
-shares and aliases are those of the restored backup too: repeat each later `weft share --remove`, listed or not
+shares and aliases are those of the restored backup too
 repeat the erasures and revocations that came after the newest backup";
 
 /// Runs a `weft backup` subcommand.

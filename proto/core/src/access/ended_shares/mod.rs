@@ -9,17 +9,17 @@
 //! - An inode that is gone or has moved also follows the records of those that [stand in](stand_ins) for it.
 
 mod lineage;
+mod losses;
 mod passages;
 mod stand_ins;
 mod store;
-mod tops;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::lineage::Lineage;
+pub use self::losses::{EndedShares, shared_rights};
 pub(crate) use self::stand_ins::{first_of, note_restored};
 pub(crate) use self::store::{REPEATED, record};
-pub use self::tops::EndedShares;
 use super::group_gids::GROUP_GIDS;
 use super::guard::{seen, split};
 use super::principal::OWN_UIDS;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{access_acl, chain, is_named, named, rights_of, stand_ins, tops};
+use super::{access_acl, chain, is_named, losses, named, rights_of, stand_ins};
 use crate::access::{Acl, EXECUTE, READ, WRITE, Who};
 use crate::governance::hints::Birth;
 use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
@@ -36,7 +36,7 @@ pub(crate) fn record(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, n
     let old = access_acl(before);
     let lost = lost_rights(&old, new);
     if entry != REPEATED {
-        tops::note(tx, ino, entry, &lost)?;
+        losses::note(tx, ino, before, entry, &lost)?;
     }
 
     // Without a snapshot, only a backup has an older state.
