@@ -219,3 +219,15 @@ fn a_governor_without_a_share_erases_and_learns_what_remains() {
         assert!(said.contains(holder), "{said}");
     }
 }
+
+#[test]
+fn a_reduction_on_a_root_that_everyone_may_write_outlasts_its_closing() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        "weft user add bob --out bob; weft volume create w; echo rows >rows; weft put rows /w/f
+        weft share /w --with u:bob --write; weft share /w --with u:bob; weft share /w --with others --remove",
+    );
+    admin.fails("weft --credential bob put rows /w/new", "denied");
+    assert_eq!(admin.run("weft --credential bob cat /w/f").trim(), "rows");
+}

@@ -39,14 +39,15 @@ impl Acls {
     pub(super) fn grant(mut self, attr: &Attr, who: Who, access: Access, tree_owner: u32) -> Acls {
         let wanted = wanted(attr, access);
         let others = (attr.mode & 7) as u8;
-        // An entry hides the rights of others, and a share must take none of them away.
+        // An entry hides the rights of others, so it repeats them. Their right to write would outlast a closing.
+        let rights = wanted | (others & !WRITE);
         let is_settled = match self.access.effective(who) {
             Some(has) if is_sealed(attr) => has & wanted == wanted,
-            Some(has) => has == wanted | others,
+            Some(has) => has == rights,
             None => is_open_to_all(attr, access) && (is_sealed(attr) || others != wanted),
         };
         if !is_settled {
-            self.access = self.access.with_entry(who, Some(wanted | others));
+            self.access = self.access.with_entry(who, Some(rights));
         }
         if attr.kind != Kind::Directory || is_sealed(attr) {
             return self;
