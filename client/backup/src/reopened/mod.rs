@@ -11,7 +11,7 @@ mod trail;
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_core::access::ended_shares::{EndedShares, shared_rights};
-use weft_core::access::{WRITE, Who};
+use weft_core::access::{READ, WRITE, Who};
 use weft_core::governance::hints::Birth;
 use weft_core::ids::{Ino, SpaceId};
 use weft_core::image::browse::Tree;
@@ -168,16 +168,21 @@ impl Search<'_> {
 /// The entries that give rights to a suspect, with those that it can lose. A member writes by its groups, until it gets an
 /// entry of its own.
 fn rights(inode: &Inode, who: Who, gids: &[u32]) -> Vec<(Who, u8)> {
-    if gids.is_empty() || has_entry(inode, who) {
-        return vec![(who, shared_rights(inode, who))];
-    }
-    gids.iter().map(|gid| (Who::Group(*gid), shared_rights(inode, Who::Group(*gid)) & WRITE)).collect()
+    let by_groups = gids.iter().filter(|_| !has_entry(inode, who)).map(|gid| Who::Group(*gid));
+    by_groups.map(|group| (group, held(inode, group) & WRITE)).chain([(who, held(inode, who))]).collect()
+}
+
+/// The rights of an entry, and above those the ones that it passes on. A reader of a directory that everyone may write
+/// to has only these.
+fn held(inode: &Inode, who: Who) -> u8 {
+    let passed_on = inode.default_acl.as_ref().filter(|_| is_named(who)).and_then(|acl| acl.effective(who));
+    shared_rights(inode, who) | (passed_on.unwrap_or(0) & (READ | WRITE)) << 3
 }
 
 /// What has become of the rights that a suspect `had` by an entry, unless it has kept them.
 fn loss(who: Who, entry: Who, had: u8, later: Option<&Inode>) -> Option<&'static str> {
     let Some(later) = later else { return Some(IN_DOUBT) };
-    match shared_rights(later, if has_entry(later, who) { who } else { entry }) {
+    match held(later, if has_entry(later, who) { who } else { entry }) {
         kept if had & !kept == 0 => None,
         _ if who != entry => Some("was reduced for a member"),
         0 => Some("was ended"),

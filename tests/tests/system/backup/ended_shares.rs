@@ -5,11 +5,11 @@ use weft_tests::Cluster;
 use super::with_repository;
 
 const BEFORE: &str = "weft user add bob --out bob; weft user add ann --group risk --out ann; weft backup init $REPO
-    for v in v promoted purged granted team; do weft volume create $v; done; echo rows >rows
+    for v in v promoted purged granted team open; do weft volume create $v; done; echo rows >rows
     shared='v/moved v/renamed v/deleted v/replaced v/reduced v/kept v/again promoted/d purged/d granted/d'
     weft mkdir -m 700 /v/archive; weft mkdir /v/closed; weft mkdir /v/closed/sub; weft mkdir /purged/open
     for dir in $shared; do weft mkdir -m 700 /$dir; weft put rows /$dir/f; weft share /$dir --with u:bob --write; done
-    weft share /v/closed --with others --remove
+    weft share /v/closed --with others --remove; weft share /open --with u:bob
     weft mkdir /team/d; weft share /team --with others --remove; weft share /team --with g:risk --write
     weft snapshot create promoted@s; weft volume clone promoted@s next";
 
@@ -21,7 +21,7 @@ const AFTER: &str = "end() { weft share $1 --with u:bob --remove; }
     weft share /v/reduced --with u:bob
     end /v/again; weft share /v/again --with u:bob --write
     weft share /v/closed/sub --with others --remove
-    weft volume promote next; end /promoted/d
+    weft volume promote next; end /promoted/d; end /open
     weft share /team/d --with u:ann; weft share /team/d --with u:bob; end /team/d
     weft mv /purged/open /purged/shut; weft share /purged/shut --with others --remove
     end /purged/d; weft volume delete purged --now --yes
@@ -43,6 +43,7 @@ fn the_list_follows_moves_promotions_and_purges() {
     let changes = restored["later"]["reopened"].as_array().unwrap().iter().map(|it| it.as_str().unwrap());
     let listed: Vec<_> = changes.map(|it| it.trim_end_matches(|c: char| c.is_ascii_digit())).collect();
     let expected = [
+        "a share of / was ended in volume open for u:#",
         "a share of /closed/sub was ended in volume v for others",
         "a share of /d may have ended in volume purged for u:#",
         "a share of /d was ended in volume next for u:#",
