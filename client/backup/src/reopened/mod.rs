@@ -11,7 +11,7 @@ mod trail;
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_core::access::ended_shares::{EndedShares, shared_rights};
-use weft_core::access::{READ, WRITE, Who};
+use weft_core::access::{EXECUTE, READ, WRITE, Who};
 use weft_core::governance::hints::Birth;
 use weft_core::ids::{Ino, SpaceId};
 use weft_core::image::browse::Tree;
@@ -190,8 +190,9 @@ fn loss(who: Who, entry: Who, had: u8, later: Option<&Inode>) -> Option<&'static
     }
 }
 
+/// A passage hides no rights of groups.
 fn has_entry(inode: &Inode, who: Who) -> bool {
-    inode.acl.as_ref().is_some_and(|acl| acl.effective(who).is_some())
+    inode.acl.as_ref().is_some_and(|acl| acl.effective(who).is_some_and(|rights| rights != EXECUTE))
 }
 
 fn place(volume: &Volume) -> String {
