@@ -39,8 +39,9 @@ impl Acls {
     pub(super) fn grant(mut self, attr: &Attr, who: Who, access: Access, tree_owner: u32) -> Acls {
         let wanted = wanted(attr, access);
         let others = (attr.mode & 7) as u8;
-        // An entry hides the rights of others, so it repeats them. Their right to write would outlast a closing.
-        let rights = wanted | (others & !WRITE);
+        // An entry hides the rights of others, so it repeats them. Only a directory's default ACL tells a later closing
+        // whether the right to write was theirs.
+        let rights = wanted | if attr.kind == Kind::Directory { others } else { others & !WRITE };
         let is_settled = match self.access.effective(who) {
             Some(has) if is_sealed(attr) => has & wanted == wanted,
             Some(has) => has == rights,
@@ -66,14 +67,15 @@ impl Acls {
     }
 
     pub(super) fn remove(mut self, who: Who) -> Acls {
-        // A reader of a directory that everyone may write to has only a default entry, and now needs its own.
+        // A reader of a directory that everyone may write to has no entry there, or one that repeats that right.
         if who == Who::Others
             && self.access.effective(who).is_some_and(|rights| rights & WRITE != 0)
             && let Some(default) = &self.default
         {
             for reader in default.users().map(Who::User).chain(default.groups().map(Who::Group)) {
-                if self.access.effective(reader).is_none() {
-                    self.access = self.access.with_entry(reader, default.effective(reader));
+                let shared = default.effective(reader);
+                if self.access.effective(reader).is_none_or(|has| has & !shared.unwrap_or(0) & WRITE != 0) {
+                    self.access = self.access.with_entry(reader, shared);
                 }
             }
         }
