@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use weft_core::governance::audit::{Event, MAX_BATCH, action};
 use weft_core::governance::{Change, GovernAnswer, GovernAsk};
+use weft_core::ids::VolumeId;
 use weft_core::refusal::Refusal;
 use weft_proto::convert::Envelope;
 use weft_proto::pb::site_server::Site;
@@ -217,12 +218,19 @@ impl Reporter {
 }
 
 impl Enforcer {
-    /// Ends the window early, and makes all events durable. For a node that is stopping.
+    /// Ends the window early, and makes all events durable.
     pub(crate) async fn drain_events(&self) {
         // No rules have this version.
         self.reporter.advance(self.clock.now().secs, u64::MAX);
         if let Err(refusal) = self.reporter.flush().await {
             tracing::error!(%refusal, "audit events are only in memory");
+        }
+    }
+
+    /// Records the pending changes of a volume's shares. Once it is purged, a backup has no other trace of them.
+    pub(crate) async fn drain_shares(&self, volume: VolumeId) {
+        if self.reporter.window.lock().has_shares_of(volume) {
+            self.drain_events().await;
         }
     }
 

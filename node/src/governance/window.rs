@@ -57,7 +57,8 @@ impl Window {
     /// Counts an access unless it repeats one, and returns whether to list it.
     pub(super) fn admit(&mut self, access: &Access) -> bool {
         let seen = self.streams.entry(access.stream.clone()).or_default();
-        if seen.paths.contains(&access.path) {
+        // A share may have been given again in between.
+        if seen.paths.contains(&access.path) && access.stream.2 != action::SHARE {
             return false;
         }
 
@@ -86,6 +87,10 @@ impl Window {
             action::WRITE | action::SHARE => is_first,
             _ => is_first && access.directory.is_some(),
         }
+    }
+
+    pub(super) fn has_shares_of(&self, volume: VolumeId) -> bool {
+        self.streams.keys().any(|stream| stream.1 == volume && stream.2 == action::SHARE)
     }
 
     /// Begins a new window if this one is over, and returns an event for each of its counts.
@@ -152,6 +157,15 @@ mod tests {
         let counts = window.advance(60, 0);
         assert!(counts.len() == 1 && counts[0].is_count());
         assert_eq!(counts[0].detail, "136 further paths: under policy p");
+    }
+
+    #[test]
+    fn a_repeated_change_of_a_share_is_listed_again() {
+        let mut window = Window::default();
+        let stream = (PrincipalId(1), VolumeId(1), action::SHARE, "uid 7: nothing".into());
+        let access = Access { stream, path: 1, directory: None, depth: 1 };
+        assert!(window.admit(&access) && window.admit(&access));
+        assert!(window.has_shares_of(VolumeId(1)) && !window.has_shares_of(VolumeId(2)));
     }
 
     #[test]

@@ -251,6 +251,10 @@ async fn delete_volumes(group: &Group, map: &ClusterMap, node_state: &NodeState)
     let purged =
         map.volumes.iter().filter(|volume| volume.group == group.id() && volume.state() == VolumeState::Purging);
     for volume in purged.filter(|volume| !node_state.has_dropped(volume.id)) {
+        if let Some(enforcer) = node_state.enforcer.get().and_then(Weak::upgrade) {
+            Box::pin(enforcer.drain_shares(volume.id)).await;
+        }
+
         let waits = trash::flatten_kept_clones(group, map, volume.id, None).await == Ok(true);
         if !waits && drop_records(group, volume.id).await {
             node_state.dropped(volume.id);
