@@ -24,7 +24,7 @@ pub(crate) use self::trail::by_audit_trail;
 use crate::error::Result;
 use crate::get::image::Image;
 
-/// Beyond so many paths for one entry of a volume, the root is listed instead.
+/// Beyond so many paths for one user or group, the root is listed instead.
 const MAX_PATHS: usize = 100;
 
 /// The shares of `image` that `ended` may have removed. `later` is `None` if that backup cannot be read.
@@ -90,8 +90,14 @@ fn search(image: &Image, volume: &Volume, suspects: &Suspects, later: Option<&Im
 
     let mut lines = Vec::new();
     for (who, mut paths) in search.found {
-        if paths.len() > MAX_PATHS {
+        if is_named(who) && paths.len() > MAX_PATHS {
             paths = vec![("/".to_string(), IN_DOUBT)];
+        }
+        for (path, _) in paths.iter_mut().filter(|_| is_named(who)) {
+            // No command takes a name that is not UTF-8.
+            if let Some(end) = path.find(char::REPLACEMENT_CHARACTER).and_then(|at| path[..at].rfind('/')) {
+                path.truncate(end.max(1));
+            }
         }
         let line = |(path, what)| format!("a share of {path} {what} in {} for {}", place(volume), holder(who));
         lines.extend(paths.into_iter().map(line));
@@ -121,8 +127,7 @@ impl Search<'_> {
     /// Lists an inode's losses, except for the entries that are `listed` above. Returns those for its children.
     fn visit(&mut self, ino: Ino, path: &str, listed: &BTreeSet<Who>) -> Result<BTreeSet<Who>> {
         let mut listed = listed.clone();
-        let mut suspects = self.suspects.at(ino, path);
-        suspects.retain(|who| !listed.contains(who) || self.groups.contains_key(who));
+        let suspects = self.suspects.at(ino, path);
         if suspects.is_empty() {
             return Ok(listed);
         }
@@ -130,16 +135,19 @@ impl Search<'_> {
         let inode = self.image.ask(self.volume.space, |view| self.tree.inode(view, ino))?;
         let mut states = None;
         for who in suspects {
-            for (entry, had) in rights(&inode, who, self.groups.get(&who).map_or(&[], Vec::as_slice)) {
-                if had == 0 || listed.contains(&entry) {
-                    continue;
+            let mut checks = vec![(who, held(&inode, who))];
+            while let Some((entry, had)) = checks.pop() {
+                if had != 0 && !listed.contains(&entry) {
+                    let states = states.get_or_insert_with(|| self.later_states(Birth { ino, time: inode.btime }));
+                    if let Some(what) = states.iter().find_map(|later| loss(who, entry, had, later.as_ref())) {
+                        self.found.entry(entry).or_default().push((path.to_string(), what));
+                        // Only these are removed from a whole tree.
+                        listed.extend(Some(entry).filter(|entry| is_named(*entry)));
+                    }
                 }
-
-                let states = states.get_or_insert_with(|| self.later_states(Birth { ino, time: inode.btime }));
-                if let Some(what) = states.iter().find_map(|later| loss(who, entry, had, later.as_ref())) {
-                    self.found.entry(entry).or_default().push((path.to_string(), what));
-                    // Only these are removed from a whole tree.
-                    listed.extend(Some(entry).filter(|entry| is_named(*entry)));
+                if entry == who && is_named(who) {
+                    let gids = self.groups.get(&who).map_or(&[][..], Vec::as_slice);
+                    checks = fallbacks(&inode, who, gids, listed.contains(&who));
                 }
             }
         }
@@ -165,11 +173,20 @@ impl Search<'_> {
     }
 }
 
-/// The entries that give rights to a suspect, with those that it can lose. A member writes by its groups, until it gets an
-/// entry of its own.
-fn rights(inode: &Inode, who: Who, gids: &[u32]) -> Vec<(Who, u8)> {
-    let by_groups = gids.iter().filter(|_| !has_entry(inode, who)).map(|gid| Who::Group(*gid));
-    by_groups.map(|group| (group, held(inode, group) & WRITE)).chain([(who, held(inode, who))]).collect()
+/// The entries by which a suspect has rights if it lacks one of its own, or once that `is_removed`. An entry of its own
+/// takes these rights away, so they count as lost where the later backup has one.
+fn fallbacks(inode: &Inode, who: Who, gids: &[u32], is_removed: bool) -> Vec<(Who, u8)> {
+    let mut entries = Vec::from_iter(gids.iter().map(|gid| Who::Group(*gid)));
+    let mut rights = WRITE;
+    match has_entry(inode, who) {
+        true if !is_removed => return Vec::new(),
+        true => {
+            entries.push(Who::Others);
+            rights |= READ & !held(inode, who);
+        }
+        false => {}
+    }
+    entries.into_iter().map(|entry| (entry, held(inode, entry) & rights)).collect()
 }
 
 /// The rights of an entry, and above those the ones that it passes on. A reader of a directory that everyone may write
@@ -184,7 +201,7 @@ fn loss(who: Who, entry: Who, had: u8, later: Option<&Inode>) -> Option<&'static
     let Some(later) = later else { return Some(IN_DOUBT) };
     match held(later, if has_entry(later, who) { who } else { entry }) {
         kept if had & !kept == 0 => None,
-        _ if who != entry => Some("was reduced for a member"),
+        _ if who != entry => Some("was reduced for some"),
         0 => Some("was ended"),
         _ => Some("was reduced"),
     }

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_core::access::Who;
-use weft_core::governance::audit::{self, Event, action};
+use weft_core::governance::audit::{self, Event, RING_EVENTS, action};
 use weft_core::ids::{Ino, SpaceId};
 use weft_core::image::Part;
 
-use super::suspects::Suspects;
+use super::suspects::{Suspects, is_named};
 use super::{attached, place, search};
 use crate::error::Result;
 use crate::get::image::Image;
@@ -16,7 +16,10 @@ use crate::get::image::Image;
 /// The changes in one purged space.
 #[derive(Default)]
 struct Trail {
+    /// Users and groups.
     suspects: Suspects,
+    /// The first path that was closed to others. The trail omits paths, and does not follow restored copies.
+    closed: Option<String>,
     /// Each policy, with its path.
     attached: BTreeSet<(String, String)>,
 }
@@ -50,31 +53,43 @@ pub(crate) fn by_audit_trail(
         let trail = &trails[&volume.space];
         found.extend(search(image, volume, &trail.suspects, None)?);
         found.extend(trail.attached.iter().map(|(policy, path)| attached(policy, path, volume)));
-        if !is_whole {
-            found.push(format!("any share in {} may have ended before that was purged", place(volume)));
-        }
+
+        let doubt = match &trail.closed {
+            _ if !is_whole => "any share may have ended".to_string(),
+            Some(path) => format!("entries such as /{path} were closed to others"),
+            None => continue,
+        };
+        found.push(format!("{doubt} in {} before that was purged: review all access to it", place(volume)));
     }
     Ok(found)
 }
 
 /// Visits the changes from a position on, and returns whether none is missing.
-fn read(image: &Image, mut from: u64, mut visit: impl FnMut(Event)) -> Result<bool> {
-    let (mut has_holes, mut is_resumed, mut has_dropped) = (false, false, false);
+fn read(image: &Image, start: u64, mut visit: impl FnMut(Event)) -> Result<bool> {
+    // For each user: its events, and whether all are from `start` on.
+    let mut users = BTreeMap::<String, (u64, bool)>::new();
+    let mut has_gaps = false;
+    let mut from = 0;
     loop {
-        let (events, _) = page(image, from)?;
+        let (events, next) = page(image, from)?;
         if events.is_empty() {
-            // The positions leap at a restore or a failover.
-            return Ok(!has_dropped && (!has_holes || is_resumed));
+            break;
         }
+        from = next;
 
         for (position, event) in events {
-            has_holes |= position != from;
-            is_resumed |= event.resumes_from_copy();
-            has_dropped |= event.is_gap();
-            from = position + 1;
-            visit(event);
+            users.entry(event.user.clone()).or_insert((0, position >= start)).0 += 1;
+            if position >= start {
+                has_gaps |= event.is_gap();
+                visit(event);
+            }
         }
     }
+
+    // A full ring drops the oldest events of the user who has the most.
+    let total: u64 = users.values().map(|(count, _)| count).sum();
+    let may_be_cut = |&(count, is_recent): &(u64, bool)| is_recent && count >= RING_EVENTS / users.len() as u64;
+    Ok(!(has_gaps || total >= RING_EVENTS && users.values().any(may_be_cut)))
 }
 
 fn page(image: &Image, from: u64) -> Result<(Vec<(u64, Event)>, u64)> {
@@ -83,21 +98,23 @@ fn page(image: &Image, from: u64) -> Result<(Vec<(u64, Event)>, u64)> {
 
 impl Trail {
     fn note(&mut self, mut event: Event) {
-        let depth = event.path.split('/').filter(|name| !name.is_empty()).count();
-        let inodes = event.ancestry().map(|ancestry| ancestry.inodes).filter(|inodes| inodes.len() == depth);
         event.take_origin();
+        let path = || event.path.trim_matches('/').to_string();
         let policy = || {
             let name = event.detail.strip_prefix("policy ")?.split([' ', ',']).next()?;
-            Some((name.to_string(), event.path.trim_matches('/').to_string()))
+            Some((name.to_string(), path()))
         };
 
         match event.action.as_str() {
             "policy-attached" => self.attached.extend(policy()),
             "policy-detached" => _ = policy().map(|it| self.attached.remove(&it)),
             action::SHARE => {
-                // Closing the root closes the way to an inode that the event does not identify.
-                let ino = inodes.and_then(|inodes| inodes.last().map(|id| id.ino)).unwrap_or(Ino::ROOT);
-                losers(&event.detail).for_each(|who| self.suspects.add(who, ino, &event.path));
+                for who in losers(&event.detail) {
+                    match is_named(who) {
+                        true => self.suspects.add(who, Ino::ROOT, "/"),
+                        false => _ = self.closed.get_or_insert_with(path),
+                    }
+                }
             }
             _ => {}
         }

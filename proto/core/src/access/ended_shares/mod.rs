@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::lineage::Lineage;
 pub use self::losses::{EndedShares, shared_rights};
 pub(crate) use self::stand_ins::{first_of, note_restored};
-pub(crate) use self::store::{REPEATED, record};
+pub(crate) use self::store::{REPEATED, record, record_default};
 use super::group_gids::GROUP_GIDS;
 use super::guard::{seen, split};
 use super::principal::OWN_UIDS;

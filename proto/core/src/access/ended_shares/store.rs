@@ -94,6 +94,14 @@ pub(crate) fn record(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, n
     Ok(())
 }
 
+/// Records a change of a default ACL, which only a backup needs to know of.
+pub(crate) fn record_default(tx: &mut Tx<'_>, ino: Ino, entry: &Bytes, before: &Inode, new: &Acl) -> Result<(), Fail> {
+    let Some(old) = before.default_acl.as_ref().filter(|_| entry != REPEATED) else { return Ok(()) };
+    let mut lost = lost_rights(old, new);
+    lost.retain(|who, _| is_named(*who));
+    Ok(losses::note(tx, ino, before, entry, &lost)?)
+}
+
 pub(super) fn read(view: &dyn View, space: SpaceId, inode: Birth) -> Result<Record, ViewError> {
     Ok(parts(stored(view, space, inode)?).0)
 }

@@ -68,8 +68,9 @@ pub(super) fn swap(
         }
     }
 
-    if !is_default {
-        access::ended_shares::record(tx, ino, entry, &before, &new)?;
+    match is_default {
+        true => access::ended_shares::record_default(tx, ino, entry, &before, &new)?,
+        false => access::ended_shares::record(tx, ino, entry, &before, &new)?,
     }
 
     after.ctime = tx.now;
