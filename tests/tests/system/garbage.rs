@@ -82,7 +82,9 @@ fn removing_everything_reclaims_all_space() {
         let left = chunks(&cluster);
         let now = taken(&cluster);
         let gone = left.iter().all(|left| *left == 0);
-        if gone && at_first.iter().zip(&now).all(|(first, now)| *now <= first + first / 20) {
+        // The record store's journal and the chunk index keep a few megabytes.
+        let is_returned = |n: usize| now[n] <= at_first[n] + (full[n] - at_first[n]) / 20;
+        if gone && (0..now.len()).all(is_returned) {
             say(&format!("{at_first:?} bytes at first, {full:?} then, {now:?} now"));
             break;
         }
