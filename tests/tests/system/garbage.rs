@@ -1,6 +1,7 @@
 //! The disk space of removed files is reclaimed once no snapshot or clone references them.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use weft_tests::{Cluster, run, say, used, wait_for};
@@ -11,6 +12,12 @@ const RECLAIM_TIMEOUT: Duration = Duration::from_secs(180);
 /// Disk usage of each node's data directory.
 fn taken(cluster: &Cluster) -> Vec<u64> {
     cluster.nodes.iter().map(|node| used(&node.directory.join("data"))).collect()
+}
+
+/// The same without the record store and the chunk index, which keep a few megabytes of journal.
+fn in_segments(cluster: &Cluster) -> Vec<u64> {
+    let of = |data: PathBuf| used(&data.join("chunks/segments")) + used(&data.join("raft"));
+    cluster.nodes.iter().map(|node| of(node.directory.join("data"))).collect()
 }
 
 /// Disk usage once it is stable: a node preallocates segments after it starts.
@@ -44,6 +51,7 @@ fn removing_everything_reclaims_all_space() {
     }
     cluster.wait_healthy();
     let at_first = settled(&cluster);
+    let segments = in_segments(&cluster);
     let mut mount = cluster.mount();
     let root = mount.path.join("much");
     for directory in 0..20 {
@@ -82,9 +90,9 @@ fn removing_everything_reclaims_all_space() {
         let left = chunks(&cluster);
         let now = taken(&cluster);
         let gone = left.iter().all(|left| *left == 0);
-        // The record store's journal and the chunk index keep a few megabytes.
+        let are_free = segments.iter().zip(in_segments(&cluster)).all(|(first, now)| now <= first + first / 20);
         let is_returned = |n: usize| now[n] <= at_first[n] + (full[n] - at_first[n]) / 20;
-        if gone && (0..now.len()).all(is_returned) {
+        if gone && are_free && (0..now.len()).all(is_returned) {
             say(&format!("{at_first:?} bytes at first, {full:?} then, {now:?} now"));
             break;
         }
