@@ -122,7 +122,10 @@ fn fstab_mounts_a_subdirectory_in_the_background_and_over_a_dead_mount() {
     let mount =
         |args: &[&str]| Command::new("mount").args(args).env("XDG_STATE_HOME", cluster.directory()).output().unwrap();
     // `mount` ignores PATH, and the binary is not installed. So its path stands for the `weft` of `fuse.weft`.
-    let kind = format!("fuse.{}", text(weft()));
+    // `mount` splits a type at its last dot, which the checkout's path may have.
+    let binary = cluster.directory().join("weft-binary");
+    std::os::unix::fs::symlink(weft(), &binary).unwrap();
+    let kind = format!("fuse.{}", text(&binary));
     let options = format!("ro,volume=team,subdir=/models,credential={}", text(&credential));
     let refused = mount(&["-t", &kind, &cluster.connect(), text(&point.0), "-o", &options]);
     assert!(!refused.status.success() && errors(&refused).contains("group-readable"), "{}", errors(&refused));
